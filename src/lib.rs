@@ -18,6 +18,8 @@ pub mod bench;
 #[cfg(feature = "surfaces")]
 pub mod cli;
 pub mod config;
+#[cfg(feature = "console")]
+pub mod console;
 pub mod coordinator;
 #[cfg(feature = "surfaces")]
 pub mod demo;
