@@ -25,6 +25,7 @@ pub mod coordinator;
 pub mod demo;
 pub mod flow;
 pub mod limits;
+pub mod local;
 pub mod metrics;
 pub mod mvcc;
 pub mod planted;

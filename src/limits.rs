@@ -458,3 +458,55 @@ pub const STORE_CACHE_BYTES: u64 = 32 << 20;
 pub const STORE_JOURNAL_BYTES: u64 = 256 << 20;
 /// Bytes of records of a tablet's own WAL that are kept for readers that lag, where the configuration does not say.
 pub const TABLET_WAL_BYTES: u64 = 1 << 30;
+
+/// `local.max_transaction_duration` where nobody says otherwise: what a client that vanishes holds is free after it.
+pub const LOCAL_TRANSACTION_DURATION: Duration = Duration::from_secs(60);
+/// `local.max_versions` where nobody says otherwise.
+pub const LOCAL_VERSIONS: u32 = 3;
+/// `local.max_clock_offset` where nobody says otherwise: far above what a time server corrects in a step.
+pub const LOCAL_CLOCK_OFFSET: Duration = Duration::from_secs(300);
+/// `local.memory` where nobody says otherwise: above ten million small rows.
+pub const LOCAL_MEMORY_BYTES: usize = 2 << 30;
+/// What the leader's memory takes for a write beside its key and row: its place among the transaction's writes, and its claim.
+pub const LOCAL_WRITE_OVERHEAD_BYTES: usize = 144;
+/// Bytes of committed writes that the leader keeps in mind. An older snapshot's conflicts are looked up at the tablets.
+pub const LOCAL_RECENT_BYTES: usize = 64 << 20;
+/// Bytes of one provisional record of a local transaction. A tablet applies one at a time, in some milliseconds, and serves others
+/// in between.
+pub const LOCAL_RECORD_BYTES: usize = 64 << 10;
+/// Bytes of a row of a table of one's own: it fits a record of the change stream.
+pub const LOCAL_ROW_BYTES_MAX: usize = 16 << 20;
+/// Bytes of the texts of its key columns: they fit [`KEY_BYTES_MAX`] also when every byte is escaped.
+pub const LOCAL_KEY_BYTES_MAX: usize = 8 << 10;
+/// Tables of one's own at a time: every snapshot of the log has them all.
+pub const LOCAL_TABLES_MAX: usize = 10_000;
+/// Columns of one, as in PostgreSQL.
+pub const LOCAL_COLUMNS_MAX: usize = 1_600;
+/// Bytes of the name of one, or of a column, as in PostgreSQL.
+pub const LOCAL_NAME_BYTES_MAX: usize = 63;
+/// Bytes of the defaults of all its columns: they stand in one entry of the log.
+pub const LOCAL_DEFAULTS_BYTES_MAX: usize = 256 << 10;
+/// Levels of a `jsonb` value: each takes room on the stack.
+pub const LOCAL_JSON_DEPTH_MAX: usize = 128;
+/// Local transactions that are open at once: about 50 MB without their writes.
+pub const LOCAL_OPEN_MAX: usize = 100_000;
+/// Transactions that were aborted, of which the gRPC service still knows why.
+pub const LOCAL_ENDED_KEPT: usize = 16_384;
+/// How often the log hears of open transactions while there are any.
+pub const LOCAL_HORIZON_EVERY: Duration = Duration::from_secs(1);
+/// How far ahead the log allows ids: several times [`LOCAL_HORIZON_EVERY`], so that a busy leader never waits for it.
+pub const LOCAL_IDS_AHEAD: Duration = Duration::from_secs(3);
+/// Keys that a tablet is asked for in one call.
+pub const LOCAL_KEYS_AT_ONCE: usize = 4_096;
+/// Bytes of a page of an ordered scan. Each tablet has one in work and one on its way, and they should stay in the processor's cache.
+pub const SCAN_PAGE_BYTES: usize = 128 << 10;
+/// Looks of [`TIDY_LOOK_EVERY`] after which a tablet lets go of a subscriber or a copy that has not asked again.
+pub const READER_IDLE_LOOKS: u32 = 60;
+/// Bytes of changes that a subscription holds until every tablet has passed their time.
+pub const FEED_BYTES_MAX: usize = 256 << 20;
+/// How long a commit tries a tablet that does not answer: longer than a tablet server takes to start again.
+pub const LOCAL_STORE_PATIENCE: Duration = Duration::from_secs(10);
+/// `replica.history` and `tablet.history` where nobody says otherwise: how long a scan may take, and how far back one may look.
+pub const HISTORY_KEPT: Duration = Duration::from_secs(600);
+/// The least of them: a reader's safe point must outlive its first page.
+pub const HISTORY_KEPT_MIN: Duration = Duration::from_secs(1);

@@ -105,6 +105,11 @@ metrics! {
     PROVISIONAL_RECORDS = "untorn_provisional_records", Gauge, [TABLET], "Provisional records held.";
     PROVISIONAL_BYTES = "untorn_provisional_records_bytes", Gauge, [TABLET], "Bytes of provisional records held.";
     PROVISIONAL_OLDEST = "untorn_provisional_records_oldest_seconds", Gauge, [], "Age of the oldest provisional record.";
+    LOCAL_TRANSACTIONS = "untorn_local_transactions_total", Counter, [STATUS],
+        "Transactions on tables of one's own, by their end: committed, conflict, expired or aborted.";
+    LOCAL_OPEN = "untorn_local_open_transactions", Gauge, [], "Local transactions that are open, those of the console included.";
+    LOCAL_WRITE_BYTES = "untorn_local_write_bytes", Gauge, [], "How much of `local.memory` their writes take.";
+    LOCAL_COMMIT_SECONDS = "untorn_local_commit_seconds", Histogram, [], "Duration of a local commit.";
     BUDGET = "untorn_memory_budget_bytes", Gauge, [], "The memory budget.";
     BUDGET_USED = "untorn_memory_budget_used_bytes", Gauge, [], "How much of the memory budget is in use.";
     BUDGET_FREE = "untorn_memory_budget_free_bytes", Gauge, [],
@@ -160,6 +165,9 @@ pub fn install() -> Result<PrometheusHandle, BuildError> {
     begin(&[]);
     for status in FINISHED {
         begin_counter(TRANSACTIONS_FINISHED, &[(STATUS, status)]);
+    }
+    for status in ["committed", "conflict", "expired", "aborted"] {
+        begin_counter(LOCAL_TRANSACTIONS, &[(STATUS, status)]);
     }
     for fault in crate::coordinator::MarkerFault::ALL {
         begin_counter(MARKER_FAULTS, &[(CAUSE, &fault.to_string())]);

@@ -150,6 +150,38 @@ pub enum Bug {
     JoinShownAtOnce,
     /// A stream that joins does not wait for what was prepared when its fence was taken.
     JoinWithoutPrepared,
+    /// A local transaction may write what an open one has written.
+    SecondWriterGoesOn,
+    /// Or what was committed after its snapshot.
+    UpdateIsLost,
+    /// Or what was committed after its snapshot, and has left the leader's memory.
+    ForgottenWritesUnchecked,
+    /// It is cancelled for a write that its snapshot shows.
+    ShownWriteConflicts,
+    /// It does not see what it wrote.
+    OwnWritesUnseen,
+    /// It sees what was committed after its snapshot.
+    SnapshotMoves,
+    /// It reads before the tablet has applied what its snapshot shows.
+    LocalReadDoesNotWait,
+    /// It commits before its provisional records are durable.
+    LocalStoredBeforeBarrier,
+    /// It commits although a tablet has lost some of them.
+    LostRecordsUnnoticed,
+    /// It is shown, and answered, before its decision is durable.
+    LocalShownBeforeDurable,
+    /// It stays open past its duration.
+    NeverExpires,
+    /// Its provisional records stay although it was aborted.
+    EndedRecordsStay,
+    /// One that committed long ago is said to be aborted.
+    ForgottenIsAborted,
+    /// A new leader gives ids by its clock alone.
+    IdsFollowClock,
+    /// Versions are collected that an open snapshot needs.
+    SnapshotCollected,
+    /// A row whose version was collected is read as absent.
+    CollectedIsAbsent,
 }
 
 impl Bug {
@@ -220,6 +252,26 @@ impl Bug {
         Self::LeftStreamStays,
         Self::JoinShownAtOnce,
         Self::JoinWithoutPrepared,
+    ];
+
+    /// Those of tables of one's own, which `tests/prove local` looks for.
+    pub const LOCAL: &[Self] = &[
+        Self::SecondWriterGoesOn,
+        Self::UpdateIsLost,
+        Self::ForgottenWritesUnchecked,
+        Self::ShownWriteConflicts,
+        Self::OwnWritesUnseen,
+        Self::SnapshotMoves,
+        Self::LocalReadDoesNotWait,
+        Self::LocalStoredBeforeBarrier,
+        Self::LostRecordsUnnoticed,
+        Self::LocalShownBeforeDurable,
+        Self::NeverExpires,
+        Self::EndedRecordsStay,
+        Self::ForgottenIsAborted,
+        Self::IdsFollowClock,
+        Self::SnapshotCollected,
+        Self::CollectedIsAbsent,
     ];
 }
 

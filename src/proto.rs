@@ -32,5 +32,9 @@ package! {
     transaction, "untorn.transaction.v1"
 }
 package! {
+    /// Tables of one's own.
+    local, "untorn.local.v1"
+}
+package! {
     admin, "untorn.admin.v1"
 }

@@ -46,8 +46,15 @@ const NEEDS: &[(Role, &str, &[&str])] = &[
     (Role::Admin, "untorn.admin.v1.AdminService", &["Skip"]),
     (Role::Viewer, "untorn.cdc.v1.CdcService", &["ListTablets"]),
     (Role::Operator, "untorn.cdc.v1.CdcService", &["GetCdcRecords", "CheckTransactions", "Subscribe", "GetRows"]),
+    (Role::Viewer, "untorn.local.v1.LocalService", &["ListTables", "GetOutcome"]),
+    (
+        Role::Operator,
+        "untorn.local.v1.LocalService",
+        &["Begin", "Get", "Scan", "Put", "Delete", "Commit", "Rollback", "Batch", "Trim"],
+    ),
+    (Role::Admin, "untorn.local.v1.LocalService", &["CreateTable", "DropTable"]),
     (Role::Viewer, "untorn.tablet.v1.TabletService", &["Stats", "Binding"]),
-    (Role::Operator, "untorn.tablet.v1.TabletService", &["Read"]),
+    (Role::Operator, "untorn.tablet.v1.TabletService", &["Read", "ReadLocal"]),
     (
         Role::Admin,
         "untorn.tablet.v1.TabletService",
@@ -61,6 +68,8 @@ const NEEDS: &[(Role, &str, &[&str])] = &[
             "CopyRows",
             "Apply",
             "Sync",
+            "StoreLocal",
+            "TrimLocal",
         ],
     ),
     (Role::Viewer, "untorn.transaction.v1.TransactionService", &["GetTransactionRecord"]),
@@ -123,6 +132,7 @@ mod tests {
         let protos = [
             include_str!("../../proto/untorn/admin/v1/admin.proto"),
             include_str!("../../proto/untorn/cdc/v1/cdc.proto"),
+            include_str!("../../proto/untorn/local/v1/local.proto"),
             include_str!("../../proto/untorn/tablet/v1/tablet.proto"),
             include_str!("../../proto/untorn/transaction/v1/transaction.proto"),
         ];

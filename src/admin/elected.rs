@@ -6,7 +6,9 @@ use super::scan::{Scan, ScanAt, ScanError};
 use super::status::{DaemonRole, Status, TransactionCounts};
 use super::verify::{Event, VerifyError};
 use super::{Inspect, RecopyError, gauges};
+use crate::applier::local::LocalTables;
 use crate::applier::{Inspector, Retried, Skipped};
+use crate::local::{LocalError, Reason};
 use crate::standby::CandidateView;
 use async_trait::async_trait;
 use futures::stream::{self, BoxStream, StreamExt};
@@ -28,6 +30,15 @@ impl Elected {
     /// Its applier, or whom to ask instead.
     fn leading(&self) -> Result<Inspected, String> {
         self.applier().map(|inspector| Inspected::new(inspector, self.lsn))
+    }
+
+    /// For readers: what they see never goes back, also when they come from the successor.
+    fn surely_leading(&self) -> Result<Inspected, String> {
+        let applier = self.leading()?;
+        if !self.view.is_up_to_date() {
+            return Err("this daemon does not know whether it still leads; try again".into());
+        }
+        Ok(applier)
     }
 }
 
@@ -92,12 +103,11 @@ impl Inspect for Elected {
     }
 
     async fn scan(&self, table: &str, at: ScanAt) -> Result<Scan, ScanError> {
-        let applier = self.leading().map_err(ScanError::NotReady)?;
-        // Safe time never goes back, also for a reader who comes from the successor.
-        if !self.view.is_up_to_date() {
-            return Err(ScanError::NotReady("this daemon does not know whether it still leads; try again".into()));
-        }
-        applier.scan(table, at).await
+        self.surely_leading().map_err(ScanError::NotReady)?.scan(table, at).await
+    }
+
+    fn local_tables(&self) -> Result<LocalTables, LocalError> {
+        self.surely_leading().map_err(|why| Reason::Unavailable.error(why))?.local_tables()
     }
 
     fn applier(&self) -> Result<Inspector, String> {

@@ -11,15 +11,16 @@ use super::status::{
 use super::verify::{Event, Verifier, VerifyError};
 use super::{Inspect, RecopyError, gauges};
 use crate::applier::leader::StreamState;
+use crate::applier::local::AnyTable;
 use crate::applier::{CopyProgress, Inspector, NotReady, Reader, Retried, Skipped, StreamProgress};
-use crate::coordinator::{self, Absence, CommitOrder, Coordinator, CopyState, ReadPoint, StreamView, TableCopy};
+use crate::coordinator::{self, CommitOrder, Coordinator, CopyState, StreamView, TableCopy};
 use crate::limits::{COUNTED_TRANSACTIONS, SILENT_AFTER, WAITING_LISTED};
 use crate::postgres::timestamp;
-use crate::record::{HybridTime, LogPosition, OpId, SourceTabletId};
+use crate::record::{HybridTime, LogPosition, OpId, SourceTabletId, means_table};
 use async_trait::async_trait;
 use explanation::explained;
 use futures::stream::BoxStream;
-use rows::rows;
+use rows::{local_rows, rows};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A running applier, to be asked by people.
@@ -286,49 +287,14 @@ impl Inspect for Inspected {
     async fn scan(&self, table: &str, at: ScanAt) -> Result<Scan, ScanError> {
         let reader = self.inspector.reader();
         let reader = reader.ok_or_else(|| ScanError::NotReady("another process leads; ask that one".into()))?;
-        let point = match at {
-            ScanAt::Safe => reader.safe(),
-            ScanAt::Latest => reader.latest(),
-            ScanAt::Time(time) => reader.at(time),
-        };
-        let point = point.map_err(|error| match error {
-            NotReady::Start | NotReady::NoSafePoint | NotReady::FirstCut { .. } | NotReady::Emptied { .. } => {
-                ScanError::NotReady(error.to_string())
-            }
-            NotReady::AboveSafeTime { asked, safe } => {
-                let [asked, safe] = [asked, safe].map(|time| format!("{} ({time})", timestamp::utc(time.micros())));
-                ScanError::NotServed(format!(
-                    "{asked} lies above safe time, which is {safe}; --at safe reads the newest state"
-                ))
-            }
-            NotReady::OneMoment => ScanError::NotServed(error.to_string()),
-        })?;
-        let schema = reader.table(table).ok_or_else(|| unknown(&reader, table))?;
-        let (name, ReadPoint { position, time }) = (schema.name.clone(), point);
-        let missed = self.inspector.query(move |coordinator, _| {
-            let state = coordinator.state();
-            if let Some(stream) = state.unreadable(&name, position) {
-                let stream = state.stream_name(stream);
-                return Some(ScanError::NotReady(format!("table {name} is being copied from {stream}, and not shown yet")));
-            }
-            if let Some((from, until)) = state.generation.gap_around(time) {
-                return Some(ScanError::NotServed(format!(
-                    "the replica has no state of {time}: the source was copied at {until}, and nothing was read between {from} \
-                     and then; ask for a time outside of these"
-                )));
-            }
-            let (record, Absence { from, until, .. }) = state.absent(&name, time)?;
-            Some(ScanError::NotServed(format!(
-                "there is no complete {name} at {time}: {} was being copied again, and its rows are missing from {from} until \
-                 {until}; ask for an earlier or later time",
-                record.name
-            )))
-        });
-        match missed.await {
-            Ok(None) => {}
-            Ok(Some(missed)) => return Err(missed),
-            Err(error) => return Err(ScanError::NotReady(error.to_string())),
+        if let Ok(tables) = self.inspector.local_tables()
+            && let Some(own) = tables.own().into_iter().find(|own| means_table(table, &own.table.name))
+        {
+            return local_rows(&tables, AnyTable::Local(own), at);
         }
+        let point = reader.point(at).map_err(unread)?;
+        let schema = reader.table(table).ok_or_else(|| unknown(&self.inspector, &reader, table))?;
+        self.inspector.check_readable(&schema.name, point).await.map_err(unread)?;
         Ok(rows(reader, schema, point))
     }
 
@@ -348,11 +314,25 @@ fn lacks(transaction: &String) -> String {
 }
 
 /// Says which table may have been meant: the name without its schema is the likeliest slip.
-fn unknown(reader: &Reader, table: &str) -> ScanError {
-    let schemas = reader.schemas();
-    let meant = schemas.iter().find(|schema| schema.name.rsplit('.').next() == table.rsplit('.').next());
+fn unread(error: NotReady) -> ScanError {
+    match error {
+        NotReady::AboveSafeTime { asked, safe } => {
+            let [asked, safe] = [asked, safe].map(|time| format!("{} ({time})", timestamp::utc(time.micros())));
+            ScanError::NotServed(format!(
+                "{asked} lies above safe time, which is {safe}; --at safe reads the newest state"
+            ))
+        }
+        error if error.passes() => ScanError::NotReady(error.to_string()),
+        error => ScanError::NotServed(error.to_string()),
+    }
+}
+
+fn unknown(inspector: &Inspector, reader: &Reader, table: &str) -> ScanError {
+    let (schemas, own) = (reader.schemas(), inspector.local_tables().map(|tables| tables.own()).unwrap_or_default());
+    let mut names = schemas.iter().map(|schema| &schema.name).chain(own.iter().map(|own| &own.table.name));
+    let meant = names.find(|name| name.rsplit('.').next() == table.rsplit('.').next());
     ScanError::UnknownTable(match meant {
-        Some(schema) => format!("{table}; there is {}", schema.name),
+        Some(name) => format!("{table}; there is {name}"),
         None => table.to_owned(),
     })
 }

@@ -3,6 +3,7 @@
 //!
 //! The runtime stands behind it as [`Inspect`]; nothing here looks into it any further.
 
+mod changes;
 pub mod client;
 pub mod connect;
 pub mod elected;
@@ -11,6 +12,7 @@ mod gauges;
 pub mod health;
 pub mod history;
 pub mod inspected;
+pub mod local;
 mod page;
 pub mod replication;
 pub mod scan;
@@ -24,7 +26,10 @@ pub mod verify;
 mod wal;
 mod wire;
 
+use crate::applier::local::LocalTables;
 use crate::applier::{Inspector, Retried, Skipped};
+use crate::local::{LocalError, Reason};
+pub use crate::tablet::Trimmed;
 use async_trait::async_trait;
 use explain::Explanation;
 use futures::stream::BoxStream;
@@ -101,6 +106,22 @@ pub trait Inspect: Send + Sync + 'static {
     /// There is none here, and why.
     fn applier(&self) -> Result<Inspector, String> {
         Err("nothing is replicated here".into())
+    }
+
+    /// Transactions over the replica's tables and those of one's own.
+    ///
+    /// # Errors
+    /// There are none here, and why.
+    fn local_tables(&self) -> Result<LocalTables, LocalError> {
+        self.applier().map_err(|why| Reason::Unavailable.error(why))?.local_tables()
+    }
+
+    /// Collects old versions of the tables of one's own now.
+    ///
+    /// # Errors
+    /// Why not.
+    async fn trim(&self) -> Result<Trimmed, String> {
+        async { self.local_tables()?.trim().await }.await.map_err(|error| error.to_string())
     }
 
     /// Gives up the transaction that the replica refuses.

@@ -1,8 +1,10 @@
 //! The admin surface: gRPC and HTTP on one port, and the metrics listener. These hand back futures; the caller runs
 //! them.
 
+use super::changes::EmbeddedChanges;
 use super::health::Health;
 use super::history::History;
+use super::local::{Registry, local_service};
 use super::page;
 use super::scan::{ScanAt, ScanError};
 use super::verify::VerifyError;
@@ -12,6 +14,7 @@ use crate::applier::{Retried, TransactionName};
 use crate::limits;
 use crate::proto::admin as proto;
 use crate::proto::admin::admin_service_server::{AdminService, AdminServiceServer};
+use crate::tablet::cdc_service::cdc_service;
 use crate::telemetry;
 use axum::extract::{Path, State};
 use axum::http::{StatusCode, header};
@@ -34,7 +37,7 @@ use tonic::{Request, Response, Status};
 /// How often samples of histograms are folded into their buckets, so that they do not pile up while nobody asks.
 const UPKEEP: Duration = Duration::from_secs(5);
 
-/// Serves AdminService, the status page and what it asks for, `/livez` and `/readyz` until `stop` ends and the calls that were
+/// Serves AdminService, LocalService, the CdcService of embedded tablets, the status page and what it asks for, `/livez` and `/readyz` until `stop` ends and the calls that were
 /// under way are answered. Meanwhile it keeps the history that `/history` answers.
 ///
 /// # Errors
@@ -45,11 +48,13 @@ pub async fn admin(
     health: Health,
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
-    let history = Arc::new(Mutex::new(History::default()));
-    let server = serve(listener.into(), routes(Arc::clone(&inspect), health, Arc::clone(&history)), stop);
+    let (history, registry) = (Arc::new(Mutex::new(History::default())), Arc::new(Registry::default()));
+    let routes = routes(Arc::clone(&inspect), health, Arc::clone(&history), Arc::clone(&registry));
+    let server = serve(listener.into(), routes, stop);
     tokio::select! {
         served = server => served.map_err(io::Error::other),
         () = keep_history(&history, &*inspect) => Ok(()),
+        () = registry.keep_tidy() => Ok(()),
     }
 }
 
@@ -66,13 +71,21 @@ async fn keep_history(history: &Mutex<History>, inspect: &dyn Inspect) {
 }
 
 /// What [`admin`] serves, for callers that have been let in.
-pub fn routes(inspect: Arc<dyn Inspect>, health: Health, history: Arc<Mutex<History>>) -> Router {
+pub fn routes(
+    inspect: Arc<dyn Inspect>,
+    health: Health,
+    history: Arc<Mutex<History>>,
+    registry: Arc<Registry>,
+) -> Router {
     let service = AdminServiceServer::new(Service {
         inspect: Arc::clone(&inspect),
         scans: Arc::new(Semaphore::new(limits::SCANS_MAX)),
         verifications: Arc::new(Semaphore::new(1)),
     })
     .max_encoding_message_size(limits::GRPC_ROWS_BYTES_MAX);
+    let services = Routes::new(service)
+        .add_service(local_service(Arc::clone(&inspect), registry))
+        .add_service(cdc_service(Arc::new(EmbeddedChanges(Arc::clone(&inspect)))));
     let http = Router::new()
         .route("/status", get(status))
         .route("/explain/{transaction}", get(explain))
@@ -83,7 +96,7 @@ pub fn routes(inspect: Arc<dyn Inspect>, health: Health, history: Arc<Mutex<Hist
         .merge(health.routes());
     // Without this, gRPC's answer to an unknown service, which HTTP takes for a 200, would be that of the whole port.
     let unknown = async || StatusCode::NOT_FOUND;
-    Routes::new(service).prepare().into_axum_router().merge(http).fallback(unknown)
+    services.prepare().into_axum_router().merge(http).fallback(unknown)
 }
 
 /// Serves `/metrics`, `/livez` and `/readyz` until `stop` ends.

@@ -3,11 +3,13 @@
 use super::host::Clock;
 use super::leader::{LeaderCommand, LeaderHandle};
 use super::leader::{LeaderError, StreamState};
+use super::local::LocalTables;
 use super::pull::{SharedBudget, StreamContext, StreamProgress, Streams};
 use super::read_state::{FinishedCounts, PullerStates};
-use super::reader::Reader;
+use super::reader::{NotReady, Reader};
 use super::tablets::ApplyQueue;
-use crate::coordinator::Coordinator;
+use crate::coordinator::{Coordinator, ReadPoint};
+use crate::local::{LocalError, Reason};
 use crate::metrics::{
     BUDGET, BUDGET_FREE, BUDGET_USED, PROVISIONAL_BYTES, PROVISIONAL_OLDEST, PROVISIONAL_RECORDS, STREAM,
     STREAM_IN_WORK, TABLET,
@@ -38,6 +40,7 @@ pub struct Inspector {
 pub(super) struct LeaderView {
     pub(super) leader: LeaderHandle,
     pub(super) reader: Reader,
+    pub(super) local: LocalTables,
     pub(super) pullers: watch::Receiver<PullerStates>,
     pub(super) epoch: Epoch,
     pub(super) queues: Vec<Arc<ApplyQueue>>,
@@ -52,6 +55,33 @@ impl Inspector {
     #[must_use]
     pub fn reader(&self) -> Option<Reader> {
         self.local_leader.as_ref().map(|local_leader| local_leader.reader.clone())
+    }
+
+    /// Transactions over the replica's tables and those of one's own.
+    ///
+    /// # Errors
+    /// Another process leads, or the replica is a PostgreSQL server.
+    pub fn local_tables(&self) -> Result<LocalTables, LocalError> {
+        let view = self
+            .local_leader
+            .as_ref()
+            .ok_or_else(|| Reason::Unavailable.error("another process leads; ask that one"))?;
+        match view.reader.tablets.named().iter().find(|tablet| !tablet.leader.keeps_versions()) {
+            None => Ok(view.local.clone()),
+            Some(server) => Err(Reason::PostgresReplica.error(format!(
+                "the replica is the PostgreSQL server {}, and has tables of its own already: connect to it, and query or create \
+                 them there",
+                server.name
+            ))),
+        }
+    }
+
+    /// See [`LeaderHandle::check_readable`].
+    ///
+    /// # Errors
+    /// See [`NotReady`].
+    pub async fn check_readable(&self, table: &str, at: ReadPoint) -> Result<(), NotReady> {
+        self.local_leader.as_ref().ok_or(NotReady::Start)?.leader.check_readable(table, at).await
     }
 
     /// The epoch of this process' ownership of the log; `None` where another process leads.
@@ -130,7 +160,8 @@ impl Inspector {
         for (index, context) in self.streams.placed() {
             gauge!(STREAM_IN_WORK, STREAM => context.name.clone()).set(self.budget.held_by(index) as f64);
         }
-        let Some(reader) = self.reader() else { return };
+        let Some(LeaderView { reader, local, .. }) = &self.local_leader else { return };
+        local.set_gauges();
         for tablet in reader.tablets.named() {
             // A tablet that does not answer keeps its last numbers; its absence shows in what waits for it.
             let asked = tokio::time::timeout(STATS_DEADLINE, tablet.leader.stats()).await;

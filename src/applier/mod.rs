@@ -10,11 +10,13 @@ mod host;
 mod inspector;
 pub mod leader;
 mod leader_task;
+pub mod local;
 mod positions;
 mod pull;
 mod read_state;
 mod reader;
 mod refusals;
+mod scan_at;
 mod tablets;
 
 pub use backup_cut::{BackupCut, ServerCut};
@@ -28,6 +30,7 @@ pub use pull::{CopyOptions, CopyProgress, StreamProgress};
 pub use read_state::{ReadState, SchemaVersions};
 pub use reader::{NotReady, Reader, TableScan};
 pub use refusals::{Retried, Skipped, TransactionName};
+pub use scan_at::ScanAt;
 pub use tablets::{Hold, NamedTablet, Tablets};
 
 use crate::coordinator::{Settings, StreamPhase};

@@ -32,6 +32,11 @@ impl SchemaVersions {
         self.0.get(table.0 as usize).map_or(&[], |versions| versions)
     }
 
+    /// Those of each table.
+    pub fn tables(&self) -> impl Iterator<Item = &Arc<[TableSchema]>> {
+        self.0.iter()
+    }
+
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &TableSchema> {
         self.0.iter().flat_map(|versions| versions.iter())
     }

@@ -1,8 +1,10 @@
 //! Reading the replica: a read point first, then tablet by tablet (rule "one commit").
 
+use super::ScanAt;
+use super::leader::{LeaderError, LeaderHandle};
 use super::read_state::{ReadState, SchemaVersions};
 use super::tablets::{Tablet, Tablets};
-use crate::coordinator::{ReadPoint, TabletMap};
+use crate::coordinator::{Absence, ReadPoint, TabletMap};
 use crate::limits::{PAGE_BYTES, READ_PATIENCE_MS};
 use crate::record::{HybridTime, Key, TableId, TableSchema, means_table};
 use crate::router::Router;
@@ -13,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// How soon a page is asked for again, if its tablet did not take time to answer.
-const ASKED_AGAIN_AFTER: Duration = Duration::from_millis(100);
+pub(super) const ASKED_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
 /// Reads of a running applier's replica. Clones are cheap.
 #[derive(Clone)]
@@ -52,6 +54,50 @@ pub enum NotReady {
         asked: HybridTime,
         safe: HybridTime,
     },
+    #[error("table {table} is being copied from {stream}, and not shown yet")]
+    Copying { table: String, stream: String },
+    /// The replica lacks rows of that time, and why.
+    #[error("{0}")]
+    Incomplete(String),
+    #[error(transparent)]
+    Leader(#[from] LeaderError),
+}
+
+impl NotReady {
+    /// Whether the same may be read after a while.
+    #[must_use]
+    pub fn passes(&self) -> bool {
+        !matches!(self, Self::OneMoment | Self::AboveSafeTime { .. } | Self::Incomplete(_))
+    }
+}
+
+impl LeaderHandle {
+    /// That a replicated table is whole at a read point.
+    ///
+    /// # Errors
+    /// See [`NotReady`].
+    pub async fn check_readable(&self, table: &str, ReadPoint { position, time }: ReadPoint) -> Result<(), NotReady> {
+        let table = table.to_owned();
+        let missed = self.query(move |coordinator, _| {
+            let state = coordinator.state();
+            if let Some(stream) = state.unreadable(&table, position) {
+                return Some(NotReady::Copying { stream: state.stream_name(stream).to_owned(), table });
+            }
+            if let Some((from, until)) = state.generation.gap_around(time) {
+                return Some(NotReady::Incomplete(format!(
+                    "the replica has no state of {time}: the source was copied at {until}, and nothing was read between {from} \
+                     and then; ask for a time outside of these"
+                )));
+            }
+            let (record, Absence { from, until, .. }) = state.absent(&table, time)?;
+            Some(NotReady::Incomplete(format!(
+                "there is no complete {table} at {time}: {} was being copied again, and its rows are missing from {from} until \
+                 {until}; ask for an earlier or later time",
+                record.name
+            )))
+        });
+        missed.await?.map_or(Ok(()), Err)
+    }
 }
 
 impl Reader {
@@ -77,6 +123,16 @@ impl Reader {
         let safe = latest.and(safe).ok_or(if latest.is_none() { NotReady::Start } else { NotReady::NoSafePoint })?;
         self.first_cut()?;
         Ok(safe)
+    }
+
+    /// # Errors
+    /// See [`NotReady`].
+    pub fn point(&self, at: ScanAt) -> Result<ReadPoint, NotReady> {
+        match at {
+            ScanAt::Safe => self.safe(),
+            ScanAt::Latest => self.latest(),
+            ScanAt::Time(time) => self.at(time),
+        }
     }
 
     /// That every tablet serves its readers.

@@ -4,7 +4,9 @@ use super::{
     AdminArgs, CommandError, ExplainArgs, Format, LogLevelArgs, RecopyArgs, RowFormat, ScanArgs, SkipArgs, StatusArgs,
     WaitArgs,
 };
+use crate::admin::Trimmed;
 use crate::admin::client::{AdminClient, ClientError};
+use crate::admin::local::LocalClient;
 use crate::admin::scan::{JsonRows, ScanAt, csv_row};
 use crate::admin::status::Status;
 use crate::admin::top::Top;
@@ -138,6 +140,30 @@ pub async fn retry(args: &AdminArgs, out: &mut (impl Write + Send)) -> Result<()
     }
     for name in retried.tablets.iter().chain(&retried.streams) {
         writeln!(out, "tries again: {name}")?;
+    }
+    Ok(out.flush()?)
+}
+
+/// Collects old versions, and prints what went and what is left.
+///
+/// # Errors
+/// When the daemon or a tablet does not answer.
+pub async fn trim(args: &StatusArgs, out: &mut (impl Write + Send)) -> Result<(), CommandError> {
+    // Only this one says what to do when there is no daemon.
+    AdminClient::connect(args.admin.address()?).await?;
+    let client = LocalClient::new(args.admin.address()?).map_err(CommandError::of)?;
+    let trimmed = client.trim().await.map_err(CommandError::of)?;
+    if args.format == Format::Json {
+        writeln!(out, "{}", serde_json::json!(trimmed))?;
+    } else {
+        let Trimmed { versions, bytes, recent, pinned, pinned_by } = trimmed;
+        writeln!(out, "collected {versions} versions, {bytes} bytes")?;
+        writeln!(
+            out,
+            "{recent} old versions stay by local.max_versions, until twice local.max_transaction_duration has passed"
+        )?;
+        writeln!(out, "{pinned} more are pinned")?;
+        pinned_by.iter().try_for_each(|who| writeln!(out, "  by {who}"))?;
     }
     Ok(out.flush()?)
 }

@@ -22,8 +22,10 @@ use crate::tablet::postgres::servers::Servers;
 use crate::tablet::postgres::{self as replica, PostgresTablet};
 use crate::tablet::{TabletLeader, embedded};
 use crate::txn_log::{self, EngineConfig, TransactionLog};
+use rand::{RngCore, SeedableRng};
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// `spawn` runs a storage worker on a thread of its own.
 pub(super) fn components(
@@ -115,6 +117,7 @@ pub(super) fn settings(config: &DaemonConfig) -> Settings {
         parts_within: config.parts_within,
         read_directly,
         is_without_source,
+        local: config.local.clone(),
         data_dir: absolute(&config.data_dir).display().to_string(),
         ..Settings::default()
     }
@@ -156,7 +159,7 @@ pub(super) fn tablets(
         ReplicaConfig::Embedded { .. } => {
             let names: Vec<_> = tablet_names(config).into_iter().map(|(name, _)| name).collect();
             let named: Vec<&str> = names.iter().map(String::as_str).collect();
-            let opened = embedded::open(&config.data_dir.join("tablets"), &named, TabletOptions::default());
+            let opened = embedded::open(&config.data_dir.join("tablets"), &named, tablet_options(config.history));
             let (engines, workers) = opened.map_err(CommandError::of)?;
             for worker in workers {
                 spawn(worker).map_err(|error| CommandError::Failed(format!("a tablet's thread: {error}")))?;
@@ -178,6 +181,12 @@ pub(super) fn tablets(
             Ok(Tablets::new(remote.collect::<Result<Vec<_>, CommandError>>()?, false))
         }
     }
+}
+
+/// For tablets that keep versions so long, and may be a next replica's source.
+pub(super) fn tablet_options(history_kept: Duration) -> TabletOptions {
+    let history = Some(rand::rngs::SmallRng::from_os_rng().next_u64());
+    TabletOptions { history, keep_age: Some(history_kept), ..TabletOptions::default() }
 }
 
 /// PostgreSQL servers as the one replica tablet; what they are to apply is staged in the data folder.

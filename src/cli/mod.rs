@@ -19,7 +19,7 @@ mod tablet;
 mod verify;
 
 pub use crate::admin::Format;
-pub use ask::{explain, log_level, recopy, retry, scan, skip, status, top};
+pub use ask::{explain, log_level, recopy, retry, scan, skip, status, top, trim};
 pub use check::check;
 pub use program::program;
 pub use run::run;
@@ -80,6 +80,8 @@ pub enum Command {
     Skip(SkipArgs),
     /// Try again at once whatever was refused or has stopped
     Retry(AdminArgs),
+    /// Collect old versions of the tables of one's own now, and tell what keeps the rest
+    Trim(StatusArgs),
     /// Measure untorn beside a baseline, in one run
     #[command(subcommand)]
     Bench(Bench),

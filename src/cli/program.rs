@@ -52,6 +52,7 @@ fn run(command: Command) -> Result<ExitCode, CommandError> {
         Command::Explain(args) => runtime()?.block_on(super::explain(&args, &mut out))?,
         Command::Skip(args) => runtime()?.block_on(super::skip(&args, &mut out))?,
         Command::Retry(args) => runtime()?.block_on(super::retry(&args, &mut out))?,
+        Command::Trim(args) => runtime()?.block_on(super::trim(&args, &mut out))?,
         Command::Bench(bench) => runtime()?.block_on(measure(bench, &mut out)).map_err(CommandError::of)?,
         Command::Scan(args) => runtime()?.block_on(super::scan(&args, &mut out))?,
         Command::Cut(args) => runtime()?.block_on(super::cut::cut(&args, &mut out))?,

@@ -1,6 +1,7 @@
 //! `untorn tablet`: a tablet server. It serves its tablets to an applier, and their change records to anyone downstream.
 
 use super::CommandError;
+use super::components::tablet_options;
 use super::data_dir::DataDir;
 use super::run::bind;
 use super::signals::Signals;
@@ -13,7 +14,6 @@ use crate::tablet::change_log::ChangeLog;
 use crate::tablet::engine::{TabletOptions, TabletWals, Worker};
 use crate::tablet::{TabletLeader, embedded};
 use futures::future::join_all;
-use rand::{RngCore, SeedableRng};
 use std::io;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -33,8 +33,7 @@ pub async fn tablet(config: TabletServerConfig, spawn: impl Fn(Worker) -> io::Re
     };
     let folder = DataDir::open(&config.data_dir)?;
     let names: Vec<&str> = config.names.iter().map(String::as_str).collect();
-    let history = Some(rand::rngs::SmallRng::from_os_rng().next_u64());
-    let options = TabletOptions { history, wal: true, wal_bytes: config.wal_retention, ..TabletOptions::default() };
+    let options = TabletOptions { wal: true, wal_bytes: config.wal_retention, ..tablet_options(config.history) };
     let opened = embedded::open(&config.data_dir.join("tablets"), &names, options);
     let (engines, workers) = opened.map_err(|error| CommandError::Failed(folder.explain(&error.to_string())))?;
     for worker in workers {

@@ -1,5 +1,6 @@
 //! From the checked tree to the typed configuration: defaults, and the rules that hold between keys.
 
+mod local;
 mod log;
 mod replica;
 mod replica_postgres;
@@ -74,12 +75,31 @@ impl Build<'_> {
             replica,
             release,
             parts_within,
+            history: self.history(&root.section("replica")),
+            local: self.local(&root.section("local")),
             leader,
             admin,
             metrics,
             tracing: self.tracing(&root.section("tracing")),
             data_dir,
         }
+    }
+
+    /// How long tablets keep old versions of replicated rows.
+    fn history(&mut self, section: &Section<'_>) -> Duration {
+        let history = self.duration(section, "history", limits::HISTORY_KEPT);
+        if section.get("history").is_some()
+            && section.text("kind").is_some_and(|kind| !kind.eq_ignore_ascii_case("embedded"))
+        {
+            self.faults.push(
+                &section.key("history"),
+                "is for embedded tablets",
+                "remove it; tablet servers have tablet.history",
+            );
+        } else if history < limits::HISTORY_KEPT_MIN {
+            self.faults.push(&section.key("history"), "is too short for a reader to finish", "write 1s or more");
+        }
+        history
     }
 
     fn parts_within(
@@ -101,7 +121,7 @@ impl Build<'_> {
     }
 
     fn tablet_server(&mut self, root: &Section<'_>) -> TabletServerConfig {
-        for foreign in ["source", "replica", "log", "leader", "admin", "console"] {
+        for foreign in ["source", "replica", "local", "log", "leader", "admin", "console"] {
             if root.get(foreign).is_some() {
                 let what = "does not belong in a tablet server's file (one with [tablet])";
                 self.faults.push(foreign, what, "keep the daemon's file and the tablet server's apart");
@@ -114,6 +134,7 @@ impl Build<'_> {
             data_dir: self.data_dir(root),
             listen: self.listen(&tablet, None),
             names,
+            history: self.history(&tablet),
             wal_retention: self.size(&tablet, "wal_retention", limits::TABLET_WAL_BYTES),
             metrics: metrics.table.map(|_| self.listen(&metrics, None)),
             tracing: self.tracing(&root.section("tracing")),

@@ -54,6 +54,9 @@ pub struct DaemonConfig {
     pub release: ReleaseConfig,
     /// How long a part of a marked transaction may take, if that is set.
     pub parts_within: Option<Duration>,
+    /// How long embedded tablets keep old versions.
+    pub history: Duration,
+    pub local: crate::coordinator::LocalSettings,
     /// Who owns the transaction records.
     pub leader: LeaderConfig,
     /// Where status, explain and scan are served.
@@ -72,6 +75,8 @@ pub struct TabletServerConfig {
     pub listen: Listen,
     /// The tablets that it holds; at least one, each once.
     pub names: Vec<String>,
+    /// How long its tablets keep old versions.
+    pub history: Duration,
     /// Bytes of WAL kept at most, per tablet, for readers that have not acknowledged.
     pub wal_retention: u64,
     /// Where metrics are served, if anywhere.

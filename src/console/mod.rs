@@ -3,3 +3,4 @@
 pub mod database;
 pub mod engine;
 pub mod error;
+pub mod replica;

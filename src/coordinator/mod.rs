@@ -89,6 +89,11 @@
 //! ([`Generation`]). A tablet that the service names is **adopted**: it holds safe time from that entry on, which comes before the
 //! Split record that lets go of its parent. Records that contradict each other are corrected or given up ([`Disputes`]).
 //!
+//! # Tables of one's own
+//!
+//! A local transaction is no stream's, and has no gate: the leader has seen its provisional records become durable, and appends its
+//! decision (`machine/local.rs`). Apply and recovery are as for every other. [`crate::local`] has what comes before.
+//!
 //! # Recovery
 //!
 //! State is a fold over the log's entries: [`State`] holds what the log says and nothing else, and is changed by
@@ -119,9 +124,10 @@ pub use machine::{
     Cause, Coordinator, CountsView, GivenUp, InvolvedView, NewTablets, Noted, Notice, OpenBranchView, Output, Promise,
     Settings, StreamOpening, StreamPhase, StreamView, Subscription, Terms, TransactionView, Wait, ways_on,
 };
-pub use machine::{CutBounds, SourcePositions, StreamCut, invariants};
+pub use machine::{CutBounds, LocalSettings, NotCreated, SourcePositions, StreamCut, invariants};
 pub use state::{
     Absence, Applied, Branch, BranchExtra, CommitRecord, Decided, Decision, Disputes, ForeignSlot, Generation, Joining,
     Marked, MarkedPart, MarkerFault, Missing, Place, ReadPoint, Refused, SNAPSHOT_VERSION, START_OVER, Start, State,
     StreamRecord, TableCopy, TableSwitch, Transaction, TransactionStatus, Transactions, Work,
 };
+pub use state::{LocalOutcome, LocalState};

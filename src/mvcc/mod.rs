@@ -21,7 +21,9 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod collection;
+mod local;
 mod visibility;
 
 pub use collection::collectable;
+pub use local::{LocalFate, LocalRetention};
 pub use visibility::{Chain, KeyEvent, Offer, Stamp, SwitchAt, Truncation, Truncations, VersionFate, history};

@@ -40,6 +40,13 @@ pub fn date_number(text: &str) -> Option<i32> {
     i32::try_from(days_from_2000(text.as_bytes().try_into().ok()?)?).ok()
 }
 
+/// The date that [`date_number`] counted.
+#[must_use]
+pub fn date_text(number: i64) -> Option<String> {
+    let (year, month, day) = civil_of(number + DAYS_TO_2000);
+    (1..=9999).contains(&year).then(|| format!("{year:04}-{month:02}-{day:02}"))
+}
+
 /// Microseconds from 2000-01-01 to a `timestamp`, or from its midnight in UTC to a `timestamptz` that is printed in UTC, of the years 1
 /// to 9999. It is told of every row that is written, so nothing here looks twice.
 #[must_use]
@@ -91,7 +98,8 @@ pub fn from_text(text: &str) -> Option<u64> {
 }
 
 /// Seconds of `HH`, `HHMM` or `HH:MM`, as far as zones go.
-fn offset_seconds(text: &str) -> Option<i64> {
+#[must_use]
+pub fn offset_seconds(text: &str) -> Option<i64> {
     let (hours, minutes) = match *text.as_bytes() {
         [h, i] => (number(&[h, i])?, 0),
         [h, i, m, n] | [h, i, b':', m, n] => (number(&[h, i])?, number(&[m, n])?),

@@ -75,6 +75,12 @@ impl Key {
         key.len() == CONTENT_BYTES && key.starts_with(&MARK)
     }
 
+    /// The key whose [`Key::columns`] these are, if it has a content part.
+    #[must_use]
+    pub fn marked(&self) -> Self {
+        Self([&MARK[..], &self.0].concat().into())
+    }
+
     /// What follows the mark of a content part; all of another key.
     #[must_use]
     pub fn unmarked(key: &[u8]) -> &[u8] {

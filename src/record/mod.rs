@@ -13,8 +13,10 @@ mod content;
 mod hybrid_time;
 mod ids;
 mod key;
+mod local;
 mod marker;
 mod op_id;
+mod packed;
 mod provisional;
 mod row;
 mod seen;
@@ -27,8 +29,10 @@ pub use ids::{
     BranchId, Epoch, LogPosition, ReplicaTabletId, SourceTabletId, SourceTransactionId, TableId, TransactionId,
 };
 pub use key::Key;
+pub use local::{LocalBatch, LocalColumn, LocalHorizon, LocalTable, LocalTransactionId, LocalWrite};
 pub use marker::Marker;
 pub use op_id::OpId;
+pub use packed::{PackedCells, PackedRow, PackedRows, pack_row};
 pub use provisional::{Adopt, BranchWrites, ChunkBatch, Conflict, DropChunks, FillRequest, ProvisionalBatch};
 pub use row::{Cell, Column, Row, TableSchema};
 pub use seen::Seen;

@@ -28,14 +28,19 @@ impl Router {
     /// whose first key is at or below the key.
     #[must_use]
     pub fn route(&self, table: TableId, key: &Key) -> Option<ReplicaTabletId> {
+        self.place(table, &key.0).map(|place| self.map.tablets[place].id)
+    }
+
+    /// As [`Self::route`]: where that tablet stands in the map.
+    #[must_use]
+    pub fn place(&self, table: TableId, key: &[u8]) -> Option<usize> {
         let tablets = &self.map.tablets;
-        if self.by_range {
-            let holder =
-                tablets.iter().rev().find(|t| t.from_key.as_deref().unwrap_or_default() <= Key::shared(&key.0));
-            return holder.or(tablets.first()).map(|t| t.id);
-        }
-        let part = (u128::from(hash(table, key)) * tablets.len() as u128) >> 64;
-        tablets.get(part as usize).map(|t| t.id)
+        let place = if self.by_range {
+            tablets.iter().rposition(|t| t.from_key.as_deref().unwrap_or_default() <= Key::shared(key)).unwrap_or(0)
+        } else {
+            ((u128::from(hash(table, key)) * tablets.len() as u128) >> 64) as usize
+        };
+        (place < tablets.len()).then_some(place)
     }
 
     /// Every tablet, for writes that go to all (TRUNCATE).
@@ -51,9 +56,9 @@ impl Router {
 
 /// FNV-1a over the table's number and the key, finished by a mix of its bits. It decides where rows live, so it is part
 /// of the persisted format and must never change.
-fn hash(table: TableId, key: &Key) -> u64 {
+fn hash(table: TableId, key: &[u8]) -> u64 {
     let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
-    for &byte in table.0.to_le_bytes().iter().chain(Key::shared(&key.0)) {
+    for &byte in table.0.to_le_bytes().iter().chain(Key::shared(key)) {
         hash ^= u64::from(byte);
         hash = hash.wrapping_mul(0x0000_0100_0000_01b3);
     }

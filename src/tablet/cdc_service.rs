@@ -36,7 +36,8 @@ impl CdcService for CdcHandler {
         _: Request<pb::ListTabletsRequest>,
     ) -> Result<Response<pb::ListTabletsResponse>, Status> {
         let tablets = self.log.tablets().await.map_err(status)?;
-        Ok(Response::new(pb::ListTabletsResponse { tablets, ..Default::default() }))
+        let all_tablets = if self.log.has_all_tablets() { tablets.clone() } else { Vec::new() };
+        Ok(Response::new(pb::ListTabletsResponse { tablets, all_tablets, ..Default::default() }))
     }
 
     async fn get_cdc_records(

@@ -9,6 +9,9 @@ use crate::record::{OpId, SourceTransactionId};
 use async_trait::async_trait;
 use std::time::Duration;
 
+/// What the name of a reader begins with that does not come back after a pause or a restart: a subscription of the console's.
+pub const PASSING_READER: &str = "subscription ";
+
 /// Which records to read.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ReadChanges {
@@ -90,6 +93,11 @@ pub enum ChangeLogError {
 pub trait ChangeLog: Send + Sync {
     /// The names of the tablets.
     async fn tablets(&self) -> Result<Vec<String>, ChangeLogError>;
+
+    /// Whether there are no others, at other servers.
+    fn has_all_tablets(&self) -> bool {
+        false
+    }
 
     /// A page of records; empty when none came within [`ReadChanges::wait`]. Only records that are durable here are
     /// shown (rule "durable first"). Cancel-safe: a call that is dropped leaves nothing behind but its acknowledgement.

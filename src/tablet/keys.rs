@@ -57,6 +57,12 @@ pub enum KeyKind {
     RunLeft = 22,
     /// Up to which time nothing is left that nobody can see, and how many versions there were then. One key.
     Swept = 23,
+    /// What the log last said of all local transactions, and the oldest time at which their tables are read. One key.
+    LocalHorizon = 24,
+    /// The time of the last local commit that is applied. One key.
+    LocalApplied = 25,
+    /// When a table of one's own was dropped, by table.
+    LocalDropped = 26,
     /// A version, by table, key, time descending, stream.
     Version = 32,
     /// An entry of the tablet's own WAL, by index.
@@ -134,6 +140,14 @@ pub fn schema(table: TableId, version: u32) -> Vec<u8> {
     let mut out = key(KeyKind::Schema, 8);
     out.extend(table.0.to_be_bytes());
     out.extend(version.to_be_bytes());
+    out
+}
+
+/// See [`KeyKind::LocalDropped`].
+#[must_use]
+pub fn local_dropped(table: TableId) -> Vec<u8> {
+    let mut out = key(KeyKind::LocalDropped, 4);
+    out.extend(table.0.to_be_bytes());
     out
 }
 
@@ -369,6 +383,15 @@ pub fn table_versions(table: TableId) -> (Vec<u8>, Vec<u8>) {
     (from, below)
 }
 
+/// Below the versions of every key that begins with these columns, above those of all smaller ones.
+#[must_use]
+pub fn before_rows(table: TableId, columns: &[u8]) -> Vec<u8> {
+    let mut out = key(KeyKind::Version, 4 + columns.len());
+    out.extend(table.0.to_be_bytes());
+    out.extend(columns);
+    out
+}
+
 /// Bounds of one key's versions at or below a time.
 #[must_use]
 pub fn row_versions(table: TableId, row: &[u8], time: HybridTime) -> (Vec<u8>, Vec<u8>) {
@@ -440,6 +463,13 @@ pub struct VersionKey<'a> {
 }
 
 impl<'a> VersionKey<'a> {
+    /// Whether two keys of versions differ in time and stream at most.
+    #[must_use]
+    pub fn are_of_one_row(one: &[u8], other: &[u8]) -> bool {
+        let row = one.len().saturating_sub(size_of::<HybridTime>() + size_of::<SourceTabletId>());
+        one.len() == other.len() && one[..row] == other[..row]
+    }
+
     /// Takes a key apart; `None` if it is not a version's.
     #[must_use]
     pub fn parse(bytes: &'a [u8]) -> Option<Self> {

@@ -18,6 +18,7 @@ pub mod engine;
 pub mod format;
 pub mod grpc;
 pub mod keys;
+mod local;
 pub mod memory;
 pub mod pieces;
 pub mod positions;
@@ -28,10 +29,12 @@ pub mod store;
 pub use crate::coordinator::{Applied, Decided, ReadPoint, ReleaseId, TableSwitch, Work};
 pub use crate::record::{Adopt, BranchWrites, ChunkBatch, Conflict, DropChunks, FillRequest, ProvisionalBatch};
 use crate::record::{
-    Epoch, HybridTime, Key, LogPosition, OpId, ReplicaTabletId, Row, Seen, SourceTabletId, TableId, TableSchema,
-    TransactionId,
+    Epoch, HybridTime, Key, LocalBatch, LogPosition, OpId, PackedRows, ReplicaTabletId, Row, Seen, SourceTabletId,
+    TableId, TableSchema, TransactionId,
 };
 use async_trait::async_trait;
+use bytes::Bytes;
+pub use local::{KeyRange, LocalRead, LocalRows, TrimStep, Trimmed};
 use std::sync::Arc;
 
 /// How most calls on a tablet end.
@@ -324,11 +327,37 @@ pub trait TabletLeader: Send + Sync {
     /// when they are answered, because nobody would notice.
     async fn copy_rows(&self, batch: CopyBatch) -> Result<(), TabletError>;
 
-    /// Applies decisions. Idempotent by transaction: a branch that is gone was applied.
+    /// Applies decisions. Idempotent by transaction: a branch that is gone was applied. It may answer that it has heard less than
+    /// it was told, and is then told the rest again: a large local transaction takes many calls.
     async fn apply(&self, batch: ApplyBatch) -> Result<Applied, TabletError>;
 
     /// Reads a page of rows, waiting until the tablet has heard the log up to the read point.
     async fn read(&self, request: ReadRequest) -> Result<ReadPage, TabletError>;
+
+    /// As [`Self::read`], without a history.
+    async fn read_packed(&self, request: ReadRequest) -> Result<PackedRows, TabletError> {
+        self.read(request).await.map(PackedRows::from)
+    }
+
+    /// Stores a provisional record of a local transaction.
+    async fn store_local(&self, _batch: LocalBatch) -> Result<(), TabletError> {
+        Err(local::no_local_tables())
+    }
+
+    /// Reads a table of one's own.
+    async fn read_local(&self, _request: LocalRead) -> Result<PackedRows, TabletError> {
+        Err(local::no_local_tables())
+    }
+
+    /// Collects some versions of the tables of one's own now; answers where to go on, if there are more.
+    async fn trim_local(&self, _step: TrimStep) -> Result<(Trimmed, Option<Bytes>), TabletError> {
+        Err(local::no_local_tables())
+    }
+
+    /// What it applies, as a change stream, if it keeps versions.
+    fn change_log(&self) -> Option<Arc<dyn change_log::ChangeLog>> {
+        None
+    }
 
     /// Makes everything applied so far durable and says how far that is.
     async fn sync(&self) -> Result<Applied, TabletError>;

@@ -80,6 +80,23 @@ pub fn of(bug: Bug) -> Circumstances {
         | Bug::RolledBackChunksCount
         | Bug::TruncateToOneTablet
         | Bug::UnchangedIsEmpty => (&[], Some(Ordered)),
+        // This universe has no tables of one's own.
+        Bug::SecondWriterGoesOn
+        | Bug::UpdateIsLost
+        | Bug::ForgottenWritesUnchecked
+        | Bug::ShownWriteConflicts
+        | Bug::OwnWritesUnseen
+        | Bug::SnapshotMoves
+        | Bug::LocalReadDoesNotWait
+        | Bug::LocalStoredBeforeBarrier
+        | Bug::LostRecordsUnnoticed
+        | Bug::LocalShownBeforeDurable
+        | Bug::NeverExpires
+        | Bug::EndedRecordsStay
+        | Bug::ForgottenIsAborted
+        | Bug::IdsFollowClock
+        | Bug::SnapshotCollected
+        | Bug::CollectedIsAbsent => (&[], None),
     };
     Circumstances(kinds, commit_order)
 }

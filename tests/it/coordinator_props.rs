@@ -420,7 +420,7 @@ impl<'h> Run<'h> {
                 Output::Apply { tablet, decided } => {
                     assert!(decided.position.0 as usize <= self.log.len(), "it left before it was durable");
                     match decided.work {
-                        Work::TableSwitch { .. } | Work::Left { .. } => {}
+                        Work::TableSwitch { .. } | Work::Left { .. } | Work::Local(_) => {}
                         Work::Discard { branches } => self.discarded.extend(branches.iter().map(|b| (tablet, *b))),
                         Work::Commit { transaction, time, branches, tablets: _ } => {
                             let told = (decided.position, time, BTreeMap::new());

@@ -2,9 +2,10 @@
 
 use std::path::PathBuf;
 
-const PROTOCOLS: [&str; 4] = [
+const PROTOCOLS: [&str; 5] = [
     "untorn/admin/v1/admin.proto",
     "untorn/cdc/v1/cdc.proto",
+    "untorn/local/v1/local.proto",
     "untorn/tablet/v1/tablet.proto",
     "untorn/transaction/v1/transaction.proto",
 ];

@@ -1,10 +1,12 @@
 //! Rows of the replica in the shape of a table's newest columns.
 
-use crate::admin::scan::{Scan, ScanError, ScanRow};
+use crate::admin::scan::{Scan, ScanAt, ScanError, ScanRow};
 use crate::applier::Reader;
+use crate::applier::local::{AnyTable, LocalTables};
 use crate::coordinator::ReadPoint;
+use crate::local::{LocalError, Reason};
 use crate::record::{Cell, TableSchema};
-use crate::tablet::{TabletError, VersionedRow};
+use crate::tablet::{KeyRange, TabletError, VersionedRow};
 use futures::stream::{StreamExt, try_unfold};
 
 /// A table's rows as a stream of pages, each row in the shape of the newest columns.
@@ -22,6 +24,22 @@ pub(super) fn rows(reader: Reader, schema: TableSchema, at: ReadPoint) -> Scan {
         Ok(Some((rows, (scan, shapes))))
     });
     Scan { columns, rows: pages.boxed() }
+}
+
+/// Those of a table of one's own, in key order.
+pub(super) fn local_rows(tables: &LocalTables, table: AnyTable, at: ScanAt) -> Result<Scan, ScanError> {
+    let failed = |error: LocalError| match error.reason {
+        Reason::TimeNotKept | Reason::Expired => ScanError::NotServed(error.message),
+        _ => ScanError::Failed(error.message),
+    };
+    let scan = tables.begin(at).and_then(|transaction| transaction.scan(&table, KeyRange::default(), None));
+    let columns = table.columns();
+    let pages = try_unfold((scan.map_err(failed)?, table), move |(mut scan, table)| async move {
+        let Some(page) = scan.next().await.map_err(failed)? else { return Ok(None) };
+        let rows = page.iter().map(|row| ScanRow { cells: table.values(row.row), time: row.time }).collect();
+        Ok(Some((rows, (scan, table))))
+    });
+    Ok(Scan { columns, rows: pages.boxed() })
 }
 
 /// A table's shapes: rows follow the one under which they were written.

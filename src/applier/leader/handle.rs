@@ -4,6 +4,7 @@ use super::contract::{
     CopyFinished, CreatedSlot, Directives, LeaderError, LeftOut, OpenStreamRequest, PullerId, Reported, StreamOpened,
     StreamState,
 };
+use crate::applier::local::LocalCommand;
 use crate::coordinator::{
     Applied, Coordinator, Fence, GivenUp, Noted, Notice, PublishedTable, ReleaseId, Report, Spoken,
 };
@@ -124,6 +125,7 @@ pub(crate) enum LeaderCommand {
         tablet: ReplicaTabletId,
         reply: Reply<Option<ReleaseId>>,
     },
+    Local(LocalCommand),
     Query(Query),
     /// A cut for backups begins, or is over.
     KeepForgotten(bool),

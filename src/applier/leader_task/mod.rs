@@ -4,6 +4,7 @@
 //! and an executor for each replica tablet. `probes` asks the source's servers what the coordinator wants to know.
 
 mod fold;
+mod local;
 mod log_stall;
 mod log_thread;
 mod marker_faults;

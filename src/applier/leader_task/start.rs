@@ -13,6 +13,7 @@ use crate::applier::exit::ExitReason;
 use crate::applier::host::Host;
 use crate::applier::inspector::LeaderView;
 use crate::applier::leader::{LeaderCommand, LeaderHandle};
+use crate::applier::local::{LocalBook, LocalTables};
 use crate::applier::positions;
 use crate::applier::pull::StreamContext;
 use crate::applier::read_state::{FinishedCounts, PullerStates, ReadState};
@@ -21,6 +22,7 @@ use crate::applier::tablets::{ApplyQueue, Executor, Tablets};
 use crate::coordinator::{CommitOrder, Coordinator, Settings};
 use crate::limits::LEADER_INPUTS;
 use crate::record::HybridTime;
+use crate::router::Router;
 use crate::tablet::TabletLeader;
 use crate::txn_log::{Opened, TransactionLog};
 use std::collections::BTreeMap;
@@ -78,6 +80,7 @@ impl LocalLeader {
     ) -> Result<Self, StartError> {
         let mut beside = JoinSet::new();
         let entry_overhead = log.entry_overhead();
+        let local_settings = settings.local.clone();
         let OwnedLog { recovered, commands, events, stall } =
             take_over(host, log, settings, succession, owner, &mut beside).await?;
         let snapshots = SnapshotSchedule::new(host.snapshot_after_bytes, entry_overhead, &recovered);
@@ -89,8 +92,13 @@ impl LocalLeader {
         let leader = LeaderHandle::new(sender);
         let mut executors = JoinSet::new();
         let mut queues = BTreeMap::new();
-        for (index, tablet) in tablets.of(coordinator.map()).map_err(StartError::Configuration)?.into_iter().enumerate()
-        {
+        let mapped = tablets.of(coordinator.map()).map_err(StartError::Configuration)?;
+        let book = LocalBook::open(local_settings, coordinator.state(), &log_id, &host.clock);
+        let book = Arc::new(
+            book.map_err(|error| StartError::Configuration(format!("{error}; run the newer untorn that made it")))?,
+        );
+        let router = Router::new(coordinator.map().clone());
+        for (index, tablet) in mapped.iter().cloned().enumerate() {
             prepare_tablet(&tablet.leader, &coordinator, &leader, &mut beside);
             if coordinator.is_read_directly() {
                 beside.spawn(positions::publish(Arc::clone(&tablet.leader), leader.clone(), streams.to_vec()));
@@ -117,9 +125,10 @@ impl LocalLeader {
             log_id,
             // As the log says: without a source the configuration does not.
             commit_order: coordinator.state().commit_order,
+            is_a_source: !coordinator.is_read_directly(),
             coordinator,
+            local: Arc::clone(&book),
             joins: streams.is_empty(),
-            is_a_source: !tablets.are_here(),
             waiting: BTreeMap::new(),
             in_flight: None,
             snapshots,
@@ -133,6 +142,7 @@ impl LocalLeader {
         task.spawn(driver.run());
         let reader = Reader { shown: read_state, tablets: tablets.clone() };
         let view = LeaderView {
+            local: LocalTables::new(book, leader.clone(), reader.clone(), router, mapped),
             leader,
             reader,
             pullers: pullers_view,

@@ -13,6 +13,7 @@ use crate::applier::leader::{
     StreamState,
 };
 use crate::applier::leader::{LeaderCommand, Reply};
+use crate::applier::local::LocalBook;
 use crate::applier::read_state::{FinishedCounts, PullerStates, ReadState};
 use crate::applier::tablets::ApplyQueue;
 use crate::coordinator::{CommitOrder, Coordinator, Decided, Output, Promise, Refused, Report, Work};
@@ -35,6 +36,7 @@ use tracing::{debug, info, warn};
 /// which is the group commit), answers what has become durable, and runs outputs.
 pub(crate) struct LeaderTask {
     pub(crate) coordinator: Coordinator,
+    pub(crate) local: Arc<LocalBook>,
     pub(crate) inputs: mpsc::Receiver<LeaderCommand>,
     pub(crate) log: mpsc::Sender<LogCommand>,
     pub(crate) log_events: mpsc::Receiver<LogEvent>,
@@ -93,6 +95,7 @@ impl LeaderTask {
                 },
                 _ = tick.tick() => {
                     self.coordinator.handle_tick(self.clock.now());
+                    self.tick_local();
                     if self.wait_meter.is_due() {
                         self.count_waiting();
                     }
@@ -171,7 +174,7 @@ impl LeaderTask {
                 counter!(TRANSACTIONS_FINISHED, STATUS => "committed").increment(1);
                 self.finished.committed.fetch_add(1, Ordering::Relaxed);
             }
-            Work::Commit { .. } | Work::TableSwitch { .. } | Work::Left { .. } => {}
+            Work::Commit { .. } | Work::TableSwitch { .. } | Work::Left { .. } | Work::Local(_) => {}
             Work::Discard { branches } => {
                 counter!(TRANSACTIONS_FINISHED, STATUS => "aborted").increment(branches.len() as u64);
                 self.finished.aborted.fetch_add(branches.len() as u64, Ordering::Relaxed);
@@ -399,7 +402,7 @@ impl LeaderTask {
         }
     }
 
-    fn when_durable(&mut self, after: LogPosition, answer: impl FnOnce() + Send + 'static) {
+    pub(super) fn when_durable(&mut self, after: LogPosition, answer: impl FnOnce() + Send + 'static) {
         if after <= self.coordinator.durable() || planted(Bug::AnswerBeforeDurable) {
             answer();
         } else {
@@ -434,7 +437,11 @@ impl LeaderTask {
                 self.reply_when_durable(Ok(promise), reply, |last| last);
             }
             LeaderCommand::OpenStream { name, request, reply } => self.open_stream(now, &name, request, reply),
+            LeaderCommand::Local(command) => self.handle_local(command),
             LeaderCommand::Table { name, columns, spoken, reply } => {
+                if let Some(cause) = self.coordinator.is_in_local_schema(&name) {
+                    return drop(reply.send(Err(LeaderError::Refused(cause))));
+                }
                 let promise = self.coordinator.handle_table(now, &name, columns, spoken);
                 if promise.after <= self.coordinator.durable() {
                     self.publish_read_state();

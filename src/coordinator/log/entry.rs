@@ -3,7 +3,7 @@
 //! State is a pure fold over the items of the entries in order ([`crate::coordinator::State`]). An item's meaning must not depend on
 //! anything but the fold's state: not on a clock, not on the process that folds it.
 
-use super::{CdcItem, PublishedTable, Report};
+use super::{CdcItem, LocalItem, PublishedTable, Report};
 use crate::record::codec::{self, CodecError};
 use crate::record::{
     Column, Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId, TableId,
@@ -254,6 +254,7 @@ pub enum Item {
     PartsGivenUp {
         upto: u64,
     },
+    Local(LocalItem),
 }
 
 /// A release: what the servers of one replica tablet commit together. Never given out twice.

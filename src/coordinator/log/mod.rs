@@ -4,6 +4,7 @@ mod cdc;
 mod distribution;
 mod entry;
 mod fact;
+mod local;
 mod published;
 mod scope;
 
@@ -13,5 +14,6 @@ pub use entry::{
     CommitOrder, CopyState, Entry, FORMAT_VERSION, Fence, Item, MappedTablet, Outcome, ReleaseId, TabletMap,
 };
 pub use fact::{ApplyingFact, Fact, InvolvedStream, Involvement, Report};
+pub use local::LocalItem;
 pub use published::{PublishedColumn, PublishedTable, Spoken};
 pub use scope::{KEY, NAMES, NOW, RENAMES, Scope};

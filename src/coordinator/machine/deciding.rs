@@ -33,7 +33,8 @@ impl Coordinator {
     /// Decides what may be decided, moves safe time, and opens the replica to readers.
     pub(super) fn settle(&mut self, now: HybridTime) {
         let Self { log, groups, read_points, settings, .. } = self;
-        Decider { log, groups, read_points, has_gate: settings.gate }.settle(now);
+        Decider { log, groups, read_points, has_gate: settings.gate, is_without_source: settings.is_without_source }
+            .settle(now);
         debug_assert_eq!(invariants::broken(self), None);
     }
 }
@@ -45,6 +46,8 @@ struct Decider<'a> {
     read_points: &'a mut ReadPoints,
     /// See [`super::Settings::gate`].
     has_gate: bool,
+    /// See [`super::Settings::is_without_source`].
+    is_without_source: bool,
 }
 
 impl Decider<'_> {
@@ -154,6 +157,10 @@ impl Decider<'_> {
     /// The largest hybrid time at which a read is complete (rule "safe time"). Without a common clock it is the last commit's, and before
     /// the first one the time at which the start was over: later commits are given later ones.
     fn safe_time(&self, now: HybridTime) -> Option<HybridTime> {
+        if self.is_without_source && self.log.state().streams.is_empty() {
+            // A next replica of the tables of one's own shows nothing without one.
+            return Some(self.log.state().local.last().time).filter(|time| *time > HybridTime::MIN);
+        }
         if self.log.state().commit_order != CommitOrder::CommonClock {
             let nothing_yet = self.log.state().last_time == HybridTime::MIN;
             let time = if nothing_yet { now } else { self.log.state().last_time };

@@ -11,6 +11,7 @@
 //! | tables that a cluster spreads over its nodes | `distributed` |
 //! | streams that join and leave; changes that a source cannot send | `joining`, `left_out` |
 //! | CDC services: new tablets, copies at one time, transactions that are given up | `notices`, `generations`, `giving_up` |
+//! | tables of one's own | `local` |
 //! | questions to the source's servers | `questions` |
 //! | who must pause | `backpressure` |
 //! | one moment to restore the source servers to | `backup_cut` |
@@ -33,6 +34,7 @@ mod groups;
 pub mod invariants;
 mod joining;
 mod left_out;
+mod local;
 mod marked_parts;
 mod naming;
 mod notices;
@@ -52,6 +54,7 @@ mod ticking;
 pub use backup_cut::{CutBounds, StreamCut};
 pub use explain::{Cause, CountsView, InvolvedView, StreamView, TransactionView, Wait};
 pub use giving_up::{GivenUp, ways_on};
+pub use local::{LocalSettings, NotCreated};
 pub use notices::{NewTablets, Noted, Notice, StreamPhase, Subscription, Terms};
 pub use output::{OpenBranchView, Output, Promise, StreamOpening};
 pub use source_positions::SourcePositions;
@@ -96,6 +99,7 @@ pub struct Settings {
     pub is_without_source: bool,
     /// Where the log is kept, for people; empty where nowhere.
     pub data_dir: String,
+    pub local: LocalSettings,
 }
 
 impl Default for Settings {
@@ -110,6 +114,7 @@ impl Default for Settings {
             read_directly: false,
             is_without_source: false,
             data_dir: String::new(),
+            local: LocalSettings::default(),
         }
     }
 }

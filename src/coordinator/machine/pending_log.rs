@@ -2,7 +2,7 @@
 //! then anything counts.
 
 use super::Promise;
-use crate::coordinator::log::{Entry, Fact, Involvement, Item};
+use crate::coordinator::log::{Entry, Fact, Involvement, Item, LocalItem};
 use crate::coordinator::state::{Agenda, State};
 use crate::limits::ENTRY_BYTES;
 use crate::record::codec::CodecError;
@@ -142,6 +142,11 @@ fn about_bytes(item: &Item) -> usize {
         | Item::CopyShown { table, .. } => 24 + table.len(),
         Item::Round { positions, .. } => 16 + positions.len() * 16,
         Item::CommittedTogether { transactions, .. } => 16 + transactions.len() * 8,
+        Item::Local(LocalItem::Committed { records, .. }) => 32 + records.len() * 4,
+        Item::Local(LocalItem::Created(table)) => {
+            let columns = table.columns.iter().map(|column| 96 + column.default.as_ref().map_or(0, String::len));
+            160 + columns.sum::<usize>()
+        }
         _ => 24,
     }
 }

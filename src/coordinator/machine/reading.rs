@@ -73,7 +73,8 @@ impl Coordinator {
     #[must_use]
     pub fn handed_safe(&self, tablet: ReplicaTabletId) -> Option<ReadPoint> {
         let through = self.handed_through(tablet);
-        let mut known = [self.safe(), self.read_points.first_safe].into_iter().flatten();
+        let newest = if self.state().streams.is_empty() { self.read_points.safe } else { self.safe() };
+        let mut known = [newest, self.read_points.first_safe].into_iter().flatten();
         // While there is no stream, everything is safe to read; what a tablet is told of it holds for ever.
         known.find(|safe| safe.position <= through).filter(|safe| safe.time < HybridTime::MAX)
     }

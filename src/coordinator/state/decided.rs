@@ -1,5 +1,6 @@
 //! What a decision asks of the replica's tablets, and where a reader stands among decisions.
 
+use crate::coordinator::log::LocalItem;
 use crate::record::{BranchId, HybridTime, LogPosition, ReplicaTabletId, SourceTabletId, TableId, TransactionId};
 
 /// What a decision asks of one tablet.
@@ -27,6 +28,8 @@ pub enum Work {
         /// What is known of it, and is decided later; sorted.
         kept: Vec<BranchId>,
     },
+    /// Something of the tables of one's own, which no stream carries.
+    Local(LocalItem),
 }
 
 impl Work {
@@ -35,7 +38,7 @@ impl Work {
     pub fn branches(&self) -> &[BranchId] {
         match self {
             Self::Commit { branches, .. } | Self::Discard { branches } => branches,
-            Self::TableSwitch { .. } | Self::Left { .. } => &[],
+            Self::TableSwitch { .. } | Self::Left { .. } | Self::Local(_) => &[],
         }
     }
 
@@ -43,7 +46,7 @@ impl Work {
     pub(crate) fn streams(&self) -> impl Iterator<Item = SourceTabletId> + '_ {
         let switched = match self {
             Self::TableSwitch { stream, .. } | Self::Left { stream, .. } => Some(*stream),
-            Self::Commit { .. } | Self::Discard { .. } => None,
+            Self::Commit { .. } | Self::Discard { .. } | Self::Local(_) => None,
         };
         self.branches().iter().map(|branch| branch.stream).chain(switched)
     }

@@ -45,6 +45,9 @@ impl State {
             }
             Item::Created { release: commit_order } => {
                 self.commit_order = *commit_order;
+                // That of a log without a source says nothing of one that comes now.
+                self.safe = None;
+                self.last_time = self.last_time.max(self.local.last().time);
                 self.start = if *commit_order == CommitOrder::CommonClock { Start::Over } else { Start::Slots };
             }
             Item::Map(map) => {
@@ -136,6 +139,7 @@ impl State {
                 self.released.insert(*tablet, *release);
             }
             Item::Cdc(item) => self.fold_cdc(item),
+            Item::Local(item) => self.fold_local(item),
             Item::SafeTime { time } => {
                 self.safe = Some((self.position, *time));
                 self.last_time = self.last_time.max(*time);

@@ -8,7 +8,7 @@
 //! | marked transactions and their parts | `markers`, `marked`, `recent_ids`, `fold_markers` |
 //! | streams, their copies, and how they join | `stream`, `copies`, `joining` |
 //! | with a common clock: copies at one time; records that contradict each other | `generation`; `disputes` |
-//! | tables and their columns | `tables` |
+//! | tables and their columns; tables of one's own | `tables`; `local` |
 //! | what the replica tablets must do | `work`, `decided` |
 //! | what may be forgotten, and what is left of it | `forget`, `forgotten`, `names` |
 //! | what to look at again; the state as bytes | `agenda`, `snapshot` |
@@ -29,6 +29,7 @@ mod gate;
 mod generation;
 mod joining;
 mod later_uses;
+mod local;
 mod marked;
 mod markers;
 mod names;
@@ -54,6 +55,7 @@ pub use fence::OpenFence;
 pub use gate::Missing;
 pub use generation::Generation;
 pub use joining::{Absence, Joining};
+pub use local::{LocalOutcome, LocalState};
 pub use marked::{Marked, MarkedPart, MarkerFault};
 pub use names::OpenName;
 pub use refused::{ForeignSlot, Refused, START_OVER};
@@ -135,6 +137,8 @@ pub struct State {
     pub disputes: Disputes,
     #[serde(skip)]
     pub(crate) markers: markers::Markers,
+    #[serde(skip)]
+    pub local: LocalState,
     /// What the log does not say.
     #[serde(skip)]
     pub(crate) agenda: Agenda,

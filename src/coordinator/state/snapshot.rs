@@ -6,7 +6,10 @@ use crate::record::LogPosition;
 use crate::record::codec::{self, CodecError};
 
 /// The version byte of snapshots.
-pub const SNAPSHOT_VERSION: u8 = 9;
+pub const SNAPSHOT_VERSION: u8 = 10;
+
+/// That of snapshots without anything of tables of one's own.
+const REPLICATED_VERSION: u8 = 9;
 
 /// That of snapshots without markers and without anything of a [`crate::coordinator::CdcItem`]. Older programs read them, too.
 const PLAIN_VERSION: u8 = 8;
@@ -15,12 +18,13 @@ impl State {
     /// # Errors
     /// The bytes are damaged, newer than this build, or older than it reads.
     pub(crate) fn restore(position: LogPosition, bytes: &[u8]) -> Result<Self, CodecError> {
-        let (beside, (generation, adopted, disputes, markers)) = match bytes.first() {
-            Some(..=PLAIN_VERSION) => (codec::decode(PLAIN_VERSION, bytes)?, Default::default()),
+        let ((beside, (generation, adopted, disputes, markers)), local) = match bytes.first() {
+            Some(..=PLAIN_VERSION) => ((codec::decode(PLAIN_VERSION, bytes)?, Default::default()), Default::default()),
+            Some(&REPLICATED_VERSION) => (codec::decode(REPLICATED_VERSION, bytes)?, Default::default()),
             _ => codec::decode(SNAPSHOT_VERSION, bytes)?,
         };
         let (mut state, released, absences, open_names, scopes, returned): (Self, _, _, _, _, _) = beside;
-        state = Self { released, absences, open_names, scopes, generation, adopted, disputes, markers, ..state };
+        state = Self { released, absences, open_names, scopes, generation, adopted, disputes, markers, local, ..state };
         state.tables.returned = returned;
         if planted(Bug::SnapshotWithoutUndecided) {
             state.streams.iter_mut().for_each(|stream| stream.places.clear());
@@ -40,10 +44,12 @@ impl State {
         let beside = (self, &self.released, &self.absences, &self.open_names, &self.scopes, &self.tables.returned);
         let more = (&self.generation, &self.adopted, &self.disputes, &self.markers);
         let new = Self::default();
-        if more == (&new.generation, &new.adopted, &new.disputes, &new.markers) {
+        if self.local != new.local {
+            codec::encode(SNAPSHOT_VERSION, &((beside, more), &self.local))
+        } else if more == (&new.generation, &new.adopted, &new.disputes, &new.markers) {
             codec::encode(PLAIN_VERSION, &beside)
         } else {
-            codec::encode(SNAPSHOT_VERSION, &(beside, more))
+            codec::encode(REPLICATED_VERSION, &(beside, more))
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::transaction::tablets_of;
 use super::{Branch, State, TableSwitch, Work};
-use crate::coordinator::log::Outcome;
+use crate::coordinator::log::{LocalItem, Outcome};
 use crate::planted::{Bug, planted};
 use crate::record::{BranchId, LogPosition, ReplicaTabletId, SourceTabletId, TableId, TransactionId};
 use serde::{Deserialize, Serialize};
@@ -15,15 +15,29 @@ pub(crate) enum Piece {
     /// Carry out a transaction's decision.
     Decided(TransactionId),
     /// Throw away one branch of a transaction that goes on, or that was aborted before the branch was heard of.
-    Discarded { branch: BranchId, tablets: SmallVec<[ReplicaTabletId; 4]> },
+    Discarded {
+        branch: BranchId,
+        tablets: SmallVec<[ReplicaTabletId; 4]>,
+    },
     /// Apply a branch that was heard of after its transaction's decision: only without the gate.
-    Late { transaction: TransactionId, branch: BranchId },
+    Late {
+        transaction: TransactionId,
+        branch: BranchId,
+    },
     /// Change what readers see of one stream's part of a table.
-    Switched { stream: SourceTabletId, table: TableId, switch: TableSwitch },
+    Switched {
+        stream: SourceTabletId,
+        table: TableId,
+        switch: TableSwitch,
+    },
     /// Throw away what a stream that left had stored, but for these branches; sorted.
-    Left { stream: SourceTabletId, kept: Vec<BranchId> },
+    Left {
+        stream: SourceTabletId,
+        kept: Vec<BranchId>,
+    },
     /// Commit these transactions as one.
     Together(Box<[TransactionId]>),
+    Local(Box<LocalItem>),
 }
 
 impl Piece {
@@ -36,7 +50,7 @@ impl Piece {
         match self {
             Self::Decided(transaction) | Self::Late { transaction, .. } => std::slice::from_ref(transaction),
             Self::Together(transactions) => transactions,
-            Self::Discarded { .. } | Self::Switched { .. } | Self::Left { .. } => &[],
+            Self::Discarded { .. } | Self::Switched { .. } | Self::Left { .. } | Self::Local(_) => &[],
         }
     }
 }
@@ -100,6 +114,9 @@ impl State {
         match piece {
             Piece::Discarded { tablets, .. } => tablets.to_vec(),
             Piece::Switched { .. } | Piece::Left { .. } => self.map.tablets.iter().map(|tablet| tablet.id).collect(),
+            Piece::Local(item) => {
+                self.map.tablets.iter().map(|tablet| tablet.id).filter(|id| item.concerns(*id)).collect()
+            }
             Piece::Decided(_) | Piece::Late { .. } | Piece::Together(_) => tablets_of(self.branches_of(piece)).to_vec(),
         }
     }
@@ -117,6 +134,7 @@ impl State {
                 return Some(Work::TableSwitch { stream: *stream, table: *table, switch: *switch });
             }
             Piece::Left { stream, kept } => return Some(Work::Left { stream: *stream, kept: kept.clone() }),
+            Piece::Local(item) => return item.concerns(tablet).then(|| Work::Local(LocalItem::clone(item))),
             Piece::Decided(_) | Piece::Together(_) => None,
             Piece::Late { branch, .. } => Some(*branch),
         };
@@ -141,6 +159,7 @@ impl State {
         match piece {
             Piece::Discarded { tablets, .. } => tablets.iter().all(done),
             Piece::Switched { .. } | Piece::Left { .. } => self.map.tablets.iter().all(|tablet| done(&tablet.id)),
+            Piece::Local(item) => self.map.tablets.iter().all(|tablet| !item.concerns(tablet.id) || done(&tablet.id)),
             Piece::Decided(_) | Piece::Late { .. } | Piece::Together(_) => {
                 let mut tablets = self.branches_of(piece).flat_map(|b| &b.tablets);
                 if planted(Bug::ForgottenWhenOneApplied) { tablets.any(done) } else { tablets.all(done) }

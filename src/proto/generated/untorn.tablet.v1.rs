@@ -325,7 +325,7 @@ pub struct TablePart {
 pub struct Decided {
     #[prost(uint64, tag = "1")]
     pub position: u64,
-    #[prost(oneof = "decided::Work", tags = "2, 3, 4, 5")]
+    #[prost(oneof = "decided::Work", tags = "2, 3, 4, 5, 6, 7, 8, 9")]
     pub work: ::core::option::Option<decided::Work>,
 }
 /// Nested message and enum types in `Decided`.
@@ -340,6 +340,14 @@ pub mod decided {
         Turn(super::TurnWork),
         #[prost(message, tag = "5")]
         Left(super::LeftWork),
+        #[prost(message, tag = "6")]
+        LocalCreated(super::LocalCreated),
+        #[prost(message, tag = "7")]
+        LocalDropped(super::LocalDropped),
+        #[prost(message, tag = "8")]
+        LocalCommitted(super::LocalCommitted),
+        #[prost(message, tag = "9")]
+        LocalHorizon(super::LocalHorizon),
     }
 }
 /// The stream has left the log: throw away what is undecided of it, and take nothing of it any more.
@@ -465,6 +473,158 @@ pub struct StatsResponse {
     pub provisional_bytes: u64,
     #[prost(uint64, tag = "4")]
     pub disk_bytes: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LocalTransactionId {
+    #[prost(uint64, tag = "1")]
+    pub hybrid_time: u64,
+    /// The epoch of the owner that gave it.
+    #[prost(uint64, tag = "2")]
+    pub node: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StoreLocalRequest {
+    #[prost(string, tag = "1")]
+    pub tablet: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub transaction: ::core::option::Option<LocalTransactionId>,
+    /// How many records of the transaction this tablet was sent before.
+    #[prost(uint32, tag = "3")]
+    pub follows: u32,
+    /// All of them are durable when this one is answered.
+    #[prost(bool, tag = "4")]
+    pub last: bool,
+    #[prost(message, repeated, tag = "5")]
+    pub writes: ::prost::alloc::vec::Vec<LocalWrite>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LocalWrite {
+    #[prost(uint32, tag = "1")]
+    pub table: u32,
+    /// Encoded as in Write, from bytes that sort as the columns' types do.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: ::prost::bytes::Bytes,
+    /// That of a delete has the key's columns only.
+    #[prost(message, optional, tag = "3")]
+    pub row: ::core::option::Option<super::super::cdc::v1::Row>,
+    #[prost(bool, tag = "4")]
+    pub deletes: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StoreLocalResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadLocalRequest {
+    #[prost(string, tag = "1")]
+    pub tablet: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub table: u32,
+    #[prost(uint64, tag = "3")]
+    pub position: u64,
+    #[prost(uint64, tag = "4")]
+    pub hybrid_time: u64,
+    #[prost(oneof = "read_local_request::Rows", tags = "5, 6")]
+    pub rows: ::core::option::Option<read_local_request::Rows>,
+}
+/// Nested message and enum types in `ReadLocalRequest`.
+pub mod read_local_request {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Rows {
+        #[prost(message, tag = "5")]
+        Keys(super::LocalKeys),
+        #[prost(message, tag = "6")]
+        Range(super::LocalRange),
+    }
+}
+/// The version that each key shows, deletes included.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LocalKeys {
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Else rows come without their values.
+    #[prost(bool, tag = "2")]
+    pub whole: bool,
+}
+/// Each bound is a key, or its first columns.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LocalRange {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub from: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub after: ::core::option::Option<::prost::bytes::Bytes>,
+    #[prost(bytes = "bytes", optional, tag = "3")]
+    pub below: ::core::option::Option<::prost::bytes::Bytes>,
+    #[prost(uint64, tag = "4")]
+    pub max_rows: u64,
+    #[prost(uint64, tag = "5")]
+    pub max_bytes: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TrimLocalRequest {
+    #[prost(string, tag = "1")]
+    pub tablet: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub heard: u64,
+    /// `next` of the answer before; empty at first.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub from: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TrimLocalResponse {
+    #[prost(message, optional, tag = "1")]
+    pub trimmed: ::core::option::Option<super::super::local::v1::TrimResponse>,
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub next: ::core::option::Option<::prost::bytes::Bytes>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LocalCreated {
+    #[prost(uint32, tag = "1")]
+    pub table: u32,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "3")]
+    pub columns: ::prost::alloc::vec::Vec<super::super::local::v1::Column>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LocalDropped {
+    #[prost(uint32, tag = "1")]
+    pub table: u32,
+    #[prost(uint64, tag = "2")]
+    pub hybrid_time: u64,
+    #[prost(uint32, repeated, tag = "3")]
+    pub tablets: ::prost::alloc::vec::Vec<u32>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LocalCommitted {
+    #[prost(message, optional, tag = "1")]
+    pub transaction: ::core::option::Option<LocalTransactionId>,
+    #[prost(uint64, tag = "2")]
+    pub hybrid_time: u64,
+    #[prost(message, repeated, tag = "3")]
+    pub records: ::prost::alloc::vec::Vec<LocalRecords>,
+}
+/// How many provisional records of a transaction a tablet holds.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LocalRecords {
+    #[prost(uint32, tag = "1")]
+    pub tablet: u32,
+    #[prost(uint32, tag = "2")]
+    pub records: u32,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LocalHorizon {
+    #[prost(uint64, tag = "1")]
+    pub ids_below: u64,
+    /// Transactions below this one that have not committed are aborted.
+    #[prost(message, optional, tag = "2")]
+    pub ended_below: ::core::option::Option<LocalTransactionId>,
+    /// The oldest snapshot.
+    #[prost(uint64, tag = "3")]
+    pub pinned: u64,
+    /// What was replaced up to this time may go.
+    #[prost(uint64, tag = "4")]
+    pub aged: u64,
+    #[prost(uint32, tag = "5")]
+    pub max_versions: u32,
 }
 /// The binary details of a status: how the call ended when it did not do what was asked.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -917,6 +1077,78 @@ pub mod tablet_service_client {
                 .insert(GrpcMethod::new("untorn.tablet.v1.TabletService", "Binding"));
             self.inner.unary(req, path, codec).await
         }
+        /// Stores a provisional record of a transaction on tables of one's own.
+        pub async fn store_local(
+            &mut self,
+            request: impl tonic::IntoRequest<super::StoreLocalRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::StoreLocalResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/untorn.tablet.v1.TabletService/StoreLocal",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("untorn.tablet.v1.TabletService", "StoreLocal"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Reads a table of one's own; waits until the tablet has heard the log up to the position.
+        pub async fn read_local(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadLocalRequest>,
+        ) -> std::result::Result<tonic::Response<super::ReadResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/untorn.tablet.v1.TabletService/ReadLocal",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("untorn.tablet.v1.TabletService", "ReadLocal"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Collects some versions of the tables of one's own.
+        pub async fn trim_local(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TrimLocalRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TrimLocalResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/untorn.tablet.v1.TabletService/TrimLocal",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("untorn.tablet.v1.TabletService", "TrimLocal"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -1006,6 +1238,27 @@ pub mod tablet_service_server {
             &self,
             request: tonic::Request<super::BindingRequest>,
         ) -> std::result::Result<tonic::Response<super::BindingResponse>, tonic::Status>;
+        /// Stores a provisional record of a transaction on tables of one's own.
+        async fn store_local(
+            &self,
+            request: tonic::Request<super::StoreLocalRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::StoreLocalResponse>,
+            tonic::Status,
+        >;
+        /// Reads a table of one's own; waits until the tablet has heard the log up to the position.
+        async fn read_local(
+            &self,
+            request: tonic::Request<super::ReadLocalRequest>,
+        ) -> std::result::Result<tonic::Response<super::ReadResponse>, tonic::Status>;
+        /// Collects some versions of the tables of one's own.
+        async fn trim_local(
+            &self,
+            request: tonic::Request<super::TrimLocalRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TrimLocalResponse>,
+            tonic::Status,
+        >;
     }
     #[derive(Debug)]
     pub struct TabletServiceServer<T> {
@@ -1604,6 +1857,141 @@ pub mod tablet_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = BindingSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/untorn.tablet.v1.TabletService/StoreLocal" => {
+                    #[allow(non_camel_case_types)]
+                    struct StoreLocalSvc<T: TabletService>(pub Arc<T>);
+                    impl<
+                        T: TabletService,
+                    > tonic::server::UnaryService<super::StoreLocalRequest>
+                    for StoreLocalSvc<T> {
+                        type Response = super::StoreLocalResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::StoreLocalRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as TabletService>::store_local(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = StoreLocalSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/untorn.tablet.v1.TabletService/ReadLocal" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadLocalSvc<T: TabletService>(pub Arc<T>);
+                    impl<
+                        T: TabletService,
+                    > tonic::server::UnaryService<super::ReadLocalRequest>
+                    for ReadLocalSvc<T> {
+                        type Response = super::ReadResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReadLocalRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as TabletService>::read_local(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadLocalSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/untorn.tablet.v1.TabletService/TrimLocal" => {
+                    #[allow(non_camel_case_types)]
+                    struct TrimLocalSvc<T: TabletService>(pub Arc<T>);
+                    impl<
+                        T: TabletService,
+                    > tonic::server::UnaryService<super::TrimLocalRequest>
+                    for TrimLocalSvc<T> {
+                        type Response = super::TrimLocalResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::TrimLocalRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as TabletService>::trim_local(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TrimLocalSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -13,8 +13,8 @@ use async_trait::async_trait;
 use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 
-/// The WALs of these tablets, each under the name of its number in the log (`r3`). They must have been opened with
-/// [`super::TabletOptions::wal`].
+/// The WALs of these tablets, each under the name of its number in the log (`r3`). Without
+/// [`super::TabletOptions::wal`] a reader must subscribe first, and whoever passes the answer on raises `since` to the newest commit.
 pub struct TabletWals<S: Store> {
     tablets: Vec<Engine<S>>,
 }
@@ -63,12 +63,18 @@ impl<S: Store> ChangeLog for TabletWals<S> {
         let (reader, need_schemas) = (request.reader, request.need_schemas);
         let note = move |state: &mut super::state::TabletState<S>| {
             if !request.peek {
-                state.wal.acknowledge(&state.store, &reader, acknowledged)?;
+                // Nothing was written for it.
+                if !state.options.wal && !state.wal.readers.has(&reader) {
+                    return Ok(Err(state.wal.last()));
+                }
+                state.wal.readers.acknowledge(&state.store, &reader, acknowledged)?;
             }
             let schemas = if need_schemas { state.schemas.all().map(schema_record).collect() } else { Vec::new() };
-            Ok(schemas)
+            Ok(Ok(schemas))
         };
         let schemas = tablet.call(AnswerWhen::Now, note).await.map_err(unserved)?;
+        let schemas =
+            schemas.map_err(|end| ChangeLogError::Gone { after: request.after, oldest: OpId::new(TERM, end) })?;
         let mut ends = tablet.shared.wal.subscribe();
         loop {
             let now = *ends.borrow_and_update();

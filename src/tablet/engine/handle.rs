@@ -3,9 +3,13 @@
 use super::parts::shared::Shared;
 use super::state::TabletState;
 use super::worker::{AnswerWhen, Queue};
-use crate::tablet::Result;
+use crate::limits::READ_WAIT_MS;
+use crate::planted::{Bug, planted};
+use crate::record::LogPosition;
 use crate::tablet::store::Store;
+use crate::tablet::{Result, TabletError};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// A tablet in this process. A clone is the same tablet.
 pub struct Engine<S: Store> {
@@ -24,6 +28,32 @@ impl<S: Store> Engine<S> {
     /// Waits until the tablet's storage fails, and says how: the process that holds it must end then (rule "failed barrier").
     pub async fn failed(&self) -> String {
         self.queue.failed().await
+    }
+
+    /// Waits until the tablet has heard the log up to here.
+    pub(super) async fn hear(&self, wanted: LogPosition) -> Result {
+        let mut heard = self.shared.heard.subscribe();
+        if *heard.borrow() >= wanted || planted(Bug::ReadDoesNotWait) {
+            return Ok(());
+        }
+        let wait = tokio::time::timeout(Duration::from_millis(READ_WAIT_MS), heard.wait_for(|heard| *heard >= wanted));
+        wait.await.map(drop).map_err(|_| {
+            let heard = *self.shared.heard.borrow();
+            TabletError::Indeterminate(format!(
+                "it has heard the log up to {heard} and waited {READ_WAIT_MS} ms for {wanted}"
+            ))
+        })
+    }
+
+    /// Reads beside the worker, once the tablet has heard the log up to here.
+    pub(super) async fn read_at<T: Send + 'static>(
+        &self,
+        position: LogPosition,
+        read: impl FnOnce(&Shared<S>) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        self.hear(position).await?;
+        let shared = Arc::clone(&self.shared);
+        self.queue.read(move || read(&shared)).await
     }
 
     pub(super) async fn call<T: Send + 'static>(

@@ -37,19 +37,19 @@ pub use staging::{Cursor, StagedWrites, WrittenChunks};
 pub use state::TabletOptions;
 pub use worker::Worker;
 
+use super::change_log::ChangeLog;
 use super::store::Store;
 use super::{
-    Announced, Applied, ApplyBatch, ChunkBatch, CopyBatch, DropChunks, FillRequest, LogBinding, ProvisionalBatch,
-    ReadPage, ReadRequest, Result, Stored, StreamMark, TabletError, TabletLeader, TabletStats,
+    Announced, Applied, ApplyBatch, ChunkBatch, CopyBatch, DropChunks, FillRequest, LocalRead, LogBinding,
+    ProvisionalBatch, ReadPage, ReadRequest, Result, Stored, StreamMark, TabletLeader, TabletStats, TrimStep, Trimmed,
 };
-use crate::limits::READ_WAIT_MS;
 use crate::planted::{Bug, planted};
-use crate::record::{Epoch, LogPosition, ReplicaTabletId, Row, SourceTabletId};
+use crate::record::{Epoch, LocalBatch, LogPosition, PackedRows, ReplicaTabletId, Row, SourceTabletId};
 use async_trait::async_trait;
-use parts::{load, read};
+use bytes::Bytes;
+use parts::{load, local_read, read};
 use state::TabletState;
 use std::sync::Arc;
-use std::time::Duration;
 use worker::{AnswerWhen, Queue};
 
 /// Opens the tablets of one storage, with its workers: `stores` are their names and parts of it, and one
@@ -113,18 +113,31 @@ impl<S: Store> TabletLeader for Engine<S> {
     }
 
     async fn read(&self, request: ReadRequest) -> Result<ReadPage> {
-        let wanted = request.at.position;
-        let mut heard = self.shared.heard.subscribe();
-        let wanted = if planted(Bug::ReadDoesNotWait) { LogPosition(0) } else { wanted };
-        let wait = tokio::time::timeout(Duration::from_millis(READ_WAIT_MS), heard.wait_for(|heard| *heard >= wanted));
-        if wait.await.is_err() {
-            let heard = *self.shared.heard.borrow();
-            return Err(TabletError::Indeterminate(format!(
-                "it has heard the log up to {heard} and waited {READ_WAIT_MS} ms for {wanted}"
-            )));
-        }
-        let shared = Arc::clone(&self.shared);
-        self.queue.read(move || read::page(&shared, &request, None)).await
+        self.read_at(request.at.position, move |shared| read::page(shared, &request, None)).await
+    }
+
+    async fn read_packed(&self, request: ReadRequest) -> Result<PackedRows> {
+        self.read_at(request.at.position, move |shared| read::packed(shared, &request)).await
+    }
+
+    async fn store_local(&self, batch: LocalBatch) -> Result {
+        let is_last = batch.last && !planted(Bug::LocalStoredBeforeBarrier);
+        self.call(if is_last { AnswerWhen::Durable } else { AnswerWhen::Now }, move |state| state.store_local(batch))
+            .await
+    }
+
+    async fn read_local(&self, request: LocalRead) -> Result<PackedRows> {
+        let position = if planted(Bug::LocalReadDoesNotWait) { LogPosition(0) } else { request.at.position };
+        self.read_at(position, move |shared| local_read::read(shared, &request)).await
+    }
+
+    async fn trim_local(&self, step: TrimStep) -> Result<(Trimmed, Option<Bytes>)> {
+        self.hear(step.heard).await?;
+        self.call(AnswerWhen::Now, move |state| state.trim_local(&step.from)).await
+    }
+
+    fn change_log(&self) -> Option<Arc<dyn ChangeLog>> {
+        Some(Arc::new(TabletWals::new(vec![self.clone()])))
     }
 
     async fn sync(&self) -> Result<Applied> {

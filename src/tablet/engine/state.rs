@@ -1,5 +1,6 @@
 //! What a tablet knows in memory, and how it is found again on disk.
 
+use super::operations::local::PartlyApplied;
 use super::parts::abandoned_copies::AbandonedCopies;
 use super::parts::branches::Branches;
 use super::parts::chunks::StagedChunks;
@@ -9,6 +10,7 @@ use super::parts::copies::Copies;
 use super::parts::fencing::Fencing;
 use super::parts::histories::Histories;
 use super::parts::load::CopyLoader;
+use super::parts::local_collect::LocalCollection;
 use super::parts::lookup::Lookup;
 use super::parts::removals::Removals;
 use super::parts::schemas::Schemas;
@@ -17,10 +19,10 @@ use super::parts::step::Step;
 use super::parts::wal::OwnWal;
 use super::parts::writers::Writers;
 use crate::coordinator::Applied;
-use crate::limits::TABLET_WAL_BYTES;
+use crate::limits::{HISTORY_KEPT, TABLET_WAL_BYTES};
 use crate::planted::{Bug, planted};
-use crate::record::{Epoch, LogPosition, ReplicaTabletId, SourceTabletId};
-use crate::tablet::format::{AppliedThrough, Mark, decode};
+use crate::record::{Epoch, HybridTime, LogPosition, ReplicaTabletId, SourceTabletId};
+use crate::tablet::format::{AppliedThrough, Mark, decode, encode};
 use crate::tablet::keys::{self, KeyKind};
 use crate::tablet::store::{Space, Store};
 use crate::tablet::{Announced, Result, StreamMark, TabletStats};
@@ -35,7 +37,7 @@ pub struct TabletOptions {
     pub keep_age: Option<Duration>,
     /// How many versions of a key are kept in any case.
     pub keep_versions: usize,
-    /// Whether the tablet keeps a WAL of its own, to be a source ([`super::TabletWals`]).
+    /// Whether the tablet always keeps a WAL of its own, to be a source ([`super::TabletWals`]). Else it does while it has readers.
     pub wal: bool,
     /// Bytes of that WAL's records that are kept at most, for readers that lag; one that needs more must copy again.
     pub wal_bytes: u64,
@@ -45,13 +47,7 @@ pub struct TabletOptions {
 
 impl Default for TabletOptions {
     fn default() -> Self {
-        Self {
-            keep_age: Some(Duration::from_secs(600)),
-            keep_versions: 1,
-            wal: false,
-            wal_bytes: TABLET_WAL_BYTES,
-            history: None,
-        }
+        Self { keep_age: Some(HISTORY_KEPT), keep_versions: 1, wal: false, wal_bytes: TABLET_WAL_BYTES, history: None }
     }
 }
 
@@ -76,6 +72,10 @@ pub(super) struct TabletState<S> {
     pub(super) writers: Writers,
     pub(super) removals: Removals,
     pub(super) wal: OwnWal,
+    pub(super) local: LocalCollection,
+    /// The time of the last local commit that is applied.
+    pub(super) local_applied: HybridTime,
+    pub(super) partly_applied: Option<PartlyApplied>,
 }
 
 impl<S: Store> TabletState<S> {
@@ -91,13 +91,17 @@ impl<S: Store> TabletState<S> {
         let fencing = Fencing::recover(&store)?;
         let mut chunks = StagedChunks::recover(&store)?;
         let (branches, runs) = Branches::recover(&store, &mut chunks)?;
-        let wal = OwnWal::recover(&store)?;
+        let wal = OwnWal::recover(&store, heard.safe_time)?;
         let histories = Histories::begin(&store, options.history, wal.last())?;
         let shared = Arc::new(Shared::recover(&store, heard.position, wal.ends(), histories, runs)?);
         if let Some(tablet) = fencing.tablet() {
             let _ = shared.number.set(tablet);
         }
         let kept = shared.kept();
+        let (local, local_kept) = LocalCollection::recover(&store)?;
+        *shared.local_kept.write() = local_kept;
+        let local_applied =
+            one(KeyKind::LocalApplied)?.map(|v| decode("the last local commit", v.as_ref())).transpose()?;
         Ok(Self {
             shared,
             options,
@@ -115,8 +119,15 @@ impl<S: Store> TabletState<S> {
             writers: Writers::recover(&store)?,
             removals: Removals::recover(&store)?,
             wal,
+            local,
+            local_applied: local_applied.unwrap_or_default(),
+            partly_applied: None,
             store,
         })
+    }
+
+    pub(super) fn keeps_wal(&self) -> bool {
+        self.options.wal || !self.wal.readers.is_empty()
     }
 
     pub(super) fn lookup(&self) -> Lookup<'_, S> {
@@ -125,7 +136,12 @@ impl<S: Store> TabletState<S> {
 
     /// Writes a step, then makes it true in memory.
     pub(super) fn finish(&mut self, step: &mut Step) -> Result {
-        let Step { mut batch, finished, truncations, switches, wal_end, part_of, .. } = std::mem::take(step);
+        let Step { mut batch, finished, truncations, switches, wal_end, local_applied, part_of, .. } =
+            std::mem::take(step);
+        if let Some(time) = local_applied {
+            batch.put(Space::Undecided, KeyKind::LocalApplied.only(), encode(&time)?);
+            self.local_applied = time;
+        }
         if !batch.changes.is_empty() {
             part_of.iter().for_each(|id| batch.put(Space::Undecided, keys::partly_applied(*id), Vec::new()));
         }

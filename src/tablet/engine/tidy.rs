@@ -15,12 +15,19 @@ impl<S: Store> Engine<S> {
     /// Tidies up for as long as it is polled, until the storage fails.
     pub(super) async fn tidy_up(&self) {
         let (mut safe, mut told) = (None, Instant::now());
-        let mut room_looked = Instant::now();
+        let (mut looked, mut room_looked) = (Instant::now(), Instant::now());
         loop {
             let (begun, idle) = (Instant::now(), told.elapsed());
+            let looks = looked.elapsed() >= TIDY_LOOK_EVERY;
+            if looks {
+                looked = begun;
+            }
             let swept = self
                 .call(AnswerWhen::Now, move |state| {
-                    Ok((state.collector().collect_more(idle)?, state.collection.safe()))
+                    if looks {
+                        state.look_around()?;
+                    }
+                    Ok((state.collector().collect_more(idle)? | state.keep_up()?, state.collection.safe()))
                 })
                 .await;
             // Who asks for something hears what is wrong with the storage.

@@ -1,19 +1,25 @@
 //! The client: a [`TabletLeader`] whose tablet lives in another process.
 
 use super::super::{
-    Announced, Applied, ApplyBatch, ChunkBatch, CopyBatch, DropChunks, FillRequest, LogBinding, ProvisionalBatch,
-    ReadPage, ReadRequest, Stored, StreamMark, TabletError, TabletLeader, TabletStats,
+    Announced, Applied, ApplyBatch, ChunkBatch, CopyBatch, DropChunks, FillRequest, LocalRead, LogBinding,
+    ProvisionalBatch, ReadPage, ReadRequest, Stored, StreamMark, TabletError, TabletLeader, TabletStats, TrimStep,
+    Trimmed,
 };
+use super::changes::GrpcChanges;
 use super::error::from_status;
 use crate::access::{Address, BadAddress};
 use crate::limits::{CALL_MS, GRPC_ROWS_BYTES_MAX};
+use crate::proto::cdc::cdc_service_client::CdcServiceClient;
 use crate::proto::tablet as pb;
 use crate::proto::tablet::tablet_service_client::TabletServiceClient;
 use crate::proto::transport::whole;
 use crate::proto::wire::Malformed;
-use crate::record::{Epoch, ReplicaTabletId, Row, SourceTabletId};
+use crate::record::{Epoch, LocalBatch, PackedRows, ReplicaTabletId, Row, SourceTabletId};
+use crate::tablet::change_log::ChangeLog;
 use async_trait::async_trait;
+use bytes::Bytes;
 use prost::Message;
+use std::sync::Arc;
 use std::time::Duration;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
@@ -23,6 +29,7 @@ use tonic::{Request, Response, Status};
 #[derive(Clone, Debug)]
 pub struct GrpcTablet {
     client: TabletServiceClient<Channel>,
+    changes: CdcServiceClient<Channel>,
     url: String,
     tablet: String,
 }
@@ -34,10 +41,12 @@ impl GrpcTablet {
     /// [`BadAddress`].
     pub fn new(server: impl Into<Address>, tablet: &str) -> Result<Self, BadAddress> {
         let server = server.into();
-        let client = TabletServiceClient::new(server.channel()?)
+        let channel = server.channel()?;
+        let changes = CdcServiceClient::new(channel.clone()).max_decoding_message_size(GRPC_ROWS_BYTES_MAX);
+        let client = TabletServiceClient::new(channel)
             .max_decoding_message_size(GRPC_ROWS_BYTES_MAX)
             .max_encoding_message_size(GRPC_ROWS_BYTES_MAX);
-        Ok(Self { client, url: server.to_string(), tablet: tablet.to_owned() })
+        Ok(Self { client, changes, url: server.to_string(), tablet: tablet.to_owned() })
     }
 
     /// The request with its deadline. One that is too large for a message is refused here, where it is known that it
@@ -153,6 +162,25 @@ impl TabletLeader for GrpcTablet {
     async fn read(&self, request: ReadRequest) -> Result<ReadPage, TabletError> {
         let request = pb::ReadRequest { tablet: self.tablet.clone(), ..request.into() };
         self.answer(self.client.clone().read(self.request(request)?)).await
+    }
+
+    async fn store_local(&self, batch: LocalBatch) -> Result<(), TabletError> {
+        let request = pb::StoreLocalRequest { tablet: self.tablet.clone(), ..batch.into() };
+        self.answer(self.client.clone().store_local(self.request(request)?)).await
+    }
+
+    async fn read_local(&self, request: LocalRead) -> Result<PackedRows, TabletError> {
+        let request = pb::ReadLocalRequest { tablet: self.tablet.clone(), ..request.into() };
+        self.answer::<_, ReadPage>(self.client.clone().read_local(self.request(request)?)).await.map(PackedRows::from)
+    }
+
+    async fn trim_local(&self, step: TrimStep) -> Result<(Trimmed, Option<Bytes>), TabletError> {
+        let request = pb::TrimLocalRequest { tablet: self.tablet.clone(), heard: step.heard.0, from: step.from };
+        self.answer(self.client.clone().trim_local(self.request(request)?)).await
+    }
+
+    fn change_log(&self) -> Option<Arc<dyn ChangeLog>> {
+        Some(Arc::new(GrpcChanges(self.changes.clone())))
     }
 
     async fn sync(&self) -> Result<Applied, TabletError> {

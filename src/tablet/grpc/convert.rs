@@ -370,6 +370,7 @@ impl From<Decided> for pb::Decided {
             Work::Left { stream, kept } => {
                 pb::decided::Work::Left(pb::LeftWork { stream: stream.0, kept: into_all(kept) })
             }
+            Work::Local(item) => item.into(),
         };
         Self { position: decided.position.0, work: Some(work) }
     }
@@ -402,6 +403,10 @@ impl TryFrom<pb::Decided> for Decided {
                 kept.sort_unstable();
                 Work::Left { stream: SourceTabletId(left.stream), kept }
             }
+            pb::decided::Work::LocalCreated(item) => Work::Local(item.try_into()?),
+            pb::decided::Work::LocalDropped(item) => Work::Local(item.try_into()?),
+            pb::decided::Work::LocalCommitted(item) => Work::Local(item.try_into()?),
+            pb::decided::Work::LocalHorizon(item) => Work::Local(item.try_into()?),
         };
         Ok(Self { position: LogPosition(decided.position), work })
     }

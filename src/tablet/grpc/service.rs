@@ -5,8 +5,8 @@ use super::error::{malformed, to_status};
 use crate::limits::GRPC_ROWS_BYTES_MAX;
 use crate::proto::tablet as pb;
 use crate::proto::tablet::tablet_service_server::{TabletService, TabletServiceServer};
-use crate::record::{Epoch, ReplicaTabletId, SourceTabletId};
-use crate::tablet::TabletError;
+use crate::record::{Epoch, LogPosition, ReplicaTabletId, SourceTabletId};
+use crate::tablet::{ReadPage, TabletError, TrimStep};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
@@ -110,6 +110,30 @@ impl TabletService for TabletHandler {
         let request = request.into_inner();
         let tablet = self.tablet(&request.tablet)?;
         answer(tablet.read(request.into()).await)
+    }
+
+    async fn store_local(
+        &self,
+        request: Request<pb::StoreLocalRequest>,
+    ) -> Result<Response<pb::StoreLocalResponse>, Status> {
+        let request = request.into_inner();
+        let tablet = self.tablet(&request.tablet)?;
+        tablet.store_local(request.try_into().map_err(malformed)?).await.map_err(to_status)?;
+        Ok(Response::new(pb::StoreLocalResponse {}))
+    }
+
+    async fn read_local(&self, request: Request<pb::ReadLocalRequest>) -> Result<Response<pb::ReadResponse>, Status> {
+        let request = request.into_inner();
+        let tablet = self.tablet(&request.tablet)?;
+        answer(tablet.read_local(request.try_into().map_err(malformed)?).await.map(|rows| ReadPage::from(&rows)))
+    }
+
+    async fn trim_local(
+        &self,
+        request: Request<pb::TrimLocalRequest>,
+    ) -> Result<Response<pb::TrimLocalResponse>, Status> {
+        let pb::TrimLocalRequest { tablet, heard, from } = request.into_inner();
+        answer(self.tablet(&tablet)?.trim_local(TrimStep { heard: LogPosition(heard), from }).await)
     }
 
     async fn sync(&self, request: Request<pb::SyncRequest>) -> Result<Response<pb::Applied>, Status> {

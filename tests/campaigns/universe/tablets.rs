@@ -164,7 +164,7 @@ impl TabletProcess {
         *refusing = refusing.filter(|(_, mended_at)| Instant::now() < *mended_at);
         let committed = |decided: &Decided| match &decided.work {
             Work::Commit { transaction, .. } => Some((decided.position, *transaction)),
-            Work::Discard { .. } | Work::TableSwitch { .. } | Work::Left { .. } => None,
+            Work::Discard { .. } | Work::TableSwitch { .. } | Work::Left { .. } | Work::Local(_) => None,
         };
         let mut committed = batch.work.iter().filter_map(committed);
         let (position, transaction) = match *refusing {

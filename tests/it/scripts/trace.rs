@@ -71,6 +71,7 @@ pub fn output(state: &State, tablets: &[String], output: &Output) -> String {
                 Work::Discard { branches: parts } => {
                     format!("{tablet}: discard {}, {position}", branches(state, parts))
                 }
+                Work::Local(item) => format!("{tablet}: {item:?}, {position}"),
                 Work::Left { stream, kept } => {
                     let kept = if kept.is_empty() { String::new() } else { format!(" but {}", branches(state, kept)) };
                     format!("{tablet}: throw away all of {}{kept}, {position}", state.stream_name(*stream))
@@ -230,6 +231,7 @@ impl Shown {
                     time(*at)
                 )
             }
+            Item::Local(item) => format!("{item:?}"),
             Item::PartsGivenUp { upto } => format!("give up what the first {upto} marked transactions lack"),
             Item::Scoped { stream, table, scope } => {
                 let scope = if scope.is_empty() { "all" } else { scope };

@@ -28,29 +28,42 @@ use crate::tablet::{ApplyBatch, Result, TabletError};
 use std::sync::Arc;
 
 impl<S: Store> TabletState<S> {
-    pub(crate) fn apply(&mut self, batch: ApplyBatch) -> Result<Applied> {
+    pub(crate) fn apply(&mut self, mut batch: ApplyBatch) -> Result<Applied> {
         self.fencing.admit_decisions(&self.store, batch.owner)?;
         if batch.follows != self.heard.position {
             return Err(TabletError::HeardOther { heard: self.heard.position, follows: batch.follows });
         }
         check_positions(&batch)?;
         self.copies.await_parts(&batch.awaited);
-        let applied = self.apply_work(&batch);
+        let applied = self.apply_some(&mut batch);
         self.copies.await_parts(&[]);
-        applied.inspect_err(|_| self.wal.rewind())?;
-        self.collector().collect(batch.safe)?;
+        applied.inspect_err(|_| {
+            self.wal.rewind();
+            self.partly_applied = None;
+        })?;
         Ok(self.applied())
     }
 
+    fn apply_some(&mut self, batch: &mut ApplyBatch) -> Result {
+        // An owner that has just begun may say less than the last one did.
+        let is_behind = self.partly_applied.is_some() && batch.work.is_empty();
+        if is_behind || self.apply_large_local(batch)? {
+            return Ok(());
+        }
+        self.apply_work(batch)?;
+        self.collector().collect(batch.safe)
+    }
+
     fn apply_work(&mut self, batch: &ApplyBatch) -> Result {
-        let wal_before = self.wal.at();
+        let wal_before = self.partly_applied.map_or(self.wal.at(), |part| part.wal_before);
         let mut step = Step::default();
-        for Decided { position, work } in &batch.work {
+        for decided @ Decided { position, work } in &batch.work {
             match work {
+                Work::Local(item) => self.apply_local(&mut step, decided, item)?,
                 Work::TableSwitch { stream, table, switch } => {
                     // It looks at notes that what came before it may have left.
                     self.finish(&mut step)?;
-                    if self.options.wal && self.changes_rows((*table, *stream), *switch, batch.one_writer) {
+                    if self.keeps_wal() && self.changes_rows((*table, *stream), *switch, batch.one_writer) {
                         self.wal.recopy(&mut step)?;
                     }
                     self.switch(&mut step, *position, (*table, *stream), *switch)?;
@@ -84,11 +97,11 @@ impl<S: Store> TabletState<S> {
             self.finish(&mut first)?;
         }
         step.batch.put(Space::Undecided, KeyKind::Applied.only(), encode(&heard)?);
-        if self.options.wal {
+        if self.keeps_wal() {
             if safe_time > self.heard.safe_time {
                 self.wal.safe_time(&mut step, safe_time)?;
             }
-            self.wal.trim(&mut step, &self.store, wal_before, self.shared.has_copies(), self.options.wal_bytes)?;
+            self.wal.trim(&mut step, &self.store, wal_before, self.needs_copy(), self.options.wal_bytes)?;
         }
         self.finish(&mut step)?;
         self.heard = heard;
@@ -107,7 +120,7 @@ impl<S: Store> TabletState<S> {
 
     /// Whether the tablet's own WAL carries what a stream writes to a table: what readers here do not see, it does not.
     fn is_in_wal(&self, (table, stream): TablePart) -> bool {
-        self.options.wal && !self.shared.truncations().is_hidden(table, stream)
+        self.keeps_wal() && !self.shared.truncations().is_hidden(table, stream)
     }
 
     /// Deletes a branch's records and the chunks that they name.
@@ -160,7 +173,7 @@ impl<S: Store> TabletState<S> {
             *applying.step = versions;
             return self.finish(applying.step);
         }
-        if self.options.wal {
+        if self.keeps_wal() {
             self.wal.commit(applying.step, WalTransaction::Decided(applying.transaction), applying.time, tablets)?;
             if applying.is_late {
                 self.wal_remove_late(&mut applying, &here)?;
@@ -174,7 +187,7 @@ impl<S: Store> TabletState<S> {
             }
             self.forget(applying.step, *id, branch.records)?;
         }
-        if self.options.wal { self.wal.end(applying.step) } else { Ok(()) }
+        if self.keeps_wal() { self.wal.end(applying.step) } else { Ok(()) }
     }
 
     /// Applies every write of a transaction that is `wanted`, but for those which a truncation after them takes back.

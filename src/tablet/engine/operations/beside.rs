@@ -24,7 +24,7 @@ impl<S: Store> TabletState<S> {
     ) -> Result {
         let at = (applying.time, applying.position);
         let row = self.row_anew(applying.step, at, other, write.table, write.key.0)?;
-        let Some(row) = row.filter(|_| self.options.wal) else { return Ok(()) };
+        let Some(row) = row.filter(|_| self.keeps_wal()) else { return Ok(()) };
         let said = WalTransaction::Decided(applying.transaction);
         self.wal.write(applying.step, &self.schemas, said, write, Some(Raw(&row)))
     }

@@ -152,7 +152,7 @@ impl Collection {
         if self.round.horizon.is_none() {
             (self.round.horizon, self.round.settled) = (Some(horizon), self.settled);
         }
-        let (start, below) = KeyKind::Version.all();
+        let (start, below) = (KeyKind::Version.only(), keys::table_versions(TableId::FIRST_LOCAL).0);
         let steps_before_search = STEPS_BEFORE_SEARCH.max(self.keep_versions);
         let mut from = if self.cursor.is_empty() { start } else { std::mem::take(&mut self.cursor) };
         let mut of = KeyVersions::default();

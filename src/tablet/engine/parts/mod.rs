@@ -8,7 +8,8 @@
 //! | copies on their way | `copies`, `load`, `abandoned_copies` |
 //! | earlier rows, cells that are filled from them, rows without a key | `lookup`, `fill`, `removals` |
 //! | reads; old versions that nobody sees any more | `shared`, `read`; `collect` |
-//! | what the tablet applied, for a next replica | `wal`, `histories` |
+//! | the same for tables of one's own | `local_read`; `local_collect` |
+//! | what the tablet applied, for a next replica | `wal`, `wal_readers`, `histories` |
 //! | what is written atomically; keys | `step`; `keyspace` |
 
 pub(super) mod abandoned_copies;
@@ -23,6 +24,8 @@ pub(super) mod fill;
 pub(super) mod histories;
 pub(super) mod keyspace;
 pub(super) mod load;
+pub(super) mod local_collect;
+pub(super) mod local_read;
 pub(super) mod lookup;
 pub(super) mod read;
 pub(super) mod removals;
@@ -31,4 +34,5 @@ pub(super) mod schemas;
 pub(super) mod shared;
 pub(super) mod step;
 pub(super) mod wal;
+pub(super) mod wal_readers;
 pub(super) mod writers;

@@ -1,14 +1,15 @@
 //! Reading a page of rows at a read point.
 
 use super::keyspace::version_key;
+use super::local_read;
 use super::shared::Shared;
 use crate::limits::PAGE_BYTES;
 use crate::mvcc::{Chain, KeyEvent, Offer, Stamp, Truncations, history};
-use crate::record::{HybridTime, Key, SourceTabletId};
+use crate::record::{HybridTime, Key, PackedRow, PackedRows, SourceTabletId};
 use crate::tablet::format::{StoredVersion, decode, decode_row};
 use crate::tablet::keys::{self, VersionKey};
 use crate::tablet::store::{Read, Space, Store};
-use crate::tablet::{ReadPage, ReadRequest, Result, TabletError, VersionedRow};
+use crate::tablet::{KeyRange, LocalRead, LocalRows, ReadPage, ReadRequest, Result, TabletError, VersionedRow};
 use bytes::Bytes;
 
 /// Versions of a key that do not matter are stepped over one by one up to this many, then by a new search: a search
@@ -21,6 +22,33 @@ pub(crate) fn page<S: Store>(
     request: &ReadRequest,
     only: Option<SourceTabletId>,
 ) -> Result<ReadPage> {
+    if request.table.is_local() {
+        return Ok(ReadPage::from(&packed(shared, request)?));
+    }
+    read(shared, request, only, None).map(|(page, _)| page)
+}
+
+/// As [`page`], of the newest versions.
+pub(crate) fn packed<S: Store>(shared: &Shared<S>, request: &ReadRequest) -> Result<PackedRows> {
+    let ReadRequest { table, at, key, after, history, max_bytes } = request.clone();
+    if history {
+        return Err(TabletError::Refused("no history is read of a table of one's own".into()));
+    }
+    if !table.is_local() {
+        return read(shared, request, None, Some(PackedRows::default())).map(|(_, packed)| packed.unwrap_or_default());
+    }
+    let range = LocalRows::Range { range: KeyRange { after, ..KeyRange::default() }, max_rows: usize::MAX, max_bytes };
+    let rows = key.map_or(range, |key| LocalRows::Keys { keys: vec![key], whole: true });
+    local_read::read(shared, &LocalRead { table, at, rows })
+}
+
+/// The rows go into `packed` where there is one.
+fn read<S: Store>(
+    shared: &Shared<S>,
+    request: &ReadRequest,
+    only: Option<SourceTabletId>,
+    packed: Option<PackedRows>,
+) -> Result<(ReadPage, Option<PackedRows>)> {
     // The truncations come first: one that is forgotten later has removed nothing that the view still shows. Those of
     // the read point are known, because it was heard. What was dropped before the view was taken lies below the horizon
     // that is asked after it.
@@ -34,8 +62,15 @@ pub(crate) fn page<S: Store>(
             kept: format!("{} at {}", kept.position, kept.time),
         });
     }
-    let mut reader =
-        PageReader { view: &view, request, only, truncations: &truncations, page: ReadPage::default(), bytes: 0 };
+    let mut reader = PageReader {
+        view: &view,
+        request,
+        only,
+        truncations: &truncations,
+        page: ReadPage::default(),
+        packed,
+        bytes: 0,
+    };
     let (mut from, mut below) = keys::table_versions(request.table);
     if let Some(after) = &request.after {
         from = keys::past_row(request.table, &after.0);
@@ -49,7 +84,7 @@ pub(crate) fn page<S: Store>(
     } else {
         reader.rows(from, &below)?
     }
-    Ok(reader.page)
+    Ok((reader.page, reader.packed))
 }
 
 struct PageReader<'a, V> {
@@ -58,12 +93,15 @@ struct PageReader<'a, V> {
     only: Option<SourceTabletId>,
     truncations: &'a Truncations,
     page: ReadPage,
+    packed: Option<PackedRows>,
     bytes: usize,
 }
 
 /// The version that a key shows so far.
 struct Best<T> {
     value: T,
+    /// The row is what the value ends with.
+    row_bytes: usize,
     time: HybridTime,
     stream: SourceTabletId,
 }
@@ -108,7 +146,10 @@ impl<V: Read> PageReader<'_, V> {
                 }
                 let version: StoredVersion<'_> = decode("a version", value.as_ref())?;
                 match chain.offer(&version.stamp(time, stream)) {
-                    Offer::Best => best = Some(Best { value, time, stream }),
+                    Offer::Best => {
+                        let row_bytes = version.row.map_or(0, |row| row.0.len());
+                        best = Some(Best { value, row_bytes, time, stream });
+                    }
                     Offer::Settled if steps > patience => {
                         (patience, searched) = ((patience / 2).max(1), true);
                         from = keys::past_row(table, &row);
@@ -124,9 +165,17 @@ impl<V: Read> PageReader<'_, V> {
 
     /// Adds what a key shows to the page; whether the page is full.
     fn settle(&mut self, row: &[u8], chain: Option<Chain<'_>>, best: Option<Best<V::Slice>>) -> Result<bool> {
-        let Some(Best { value, time, stream }) = best.filter(|_| chain.is_some_and(|chain| chain.shows_row())) else {
+        let Some(Best { value, row_bytes, time, stream }) =
+            best.filter(|_| chain.is_some_and(|chain| chain.shows_row()))
+        else {
             return Ok(false);
         };
+        if let Some(packed) = &mut self.packed {
+            let value = value.as_ref();
+            packed.push(PackedRow { key: row, row: &value[value.len() - row_bytes..], time });
+            packed.more = packed.bytes() >= self.request.max_bytes.min(PAGE_BYTES);
+            return Ok(packed.more);
+        }
         let version: StoredVersion<'_> = decode("a version", value.as_ref())?;
         let key = Key(Bytes::copy_from_slice(row));
         self.bytes += value.as_ref().len() + row.len();

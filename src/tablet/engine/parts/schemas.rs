@@ -5,7 +5,7 @@ use crate::planted::{Bug, planted};
 use crate::record::{Cell, Column, Row, TableId, TableSchema};
 use crate::tablet::format::{decode, encode};
 use crate::tablet::keys::{self, KeyKind};
-use crate::tablet::store::Store;
+use crate::tablet::store::{Space, Store, StoreBatch};
 use crate::tablet::{Result, TabletError};
 use std::collections::BTreeMap;
 
@@ -32,6 +32,11 @@ impl Schemas {
             }
         }
         Ok(())
+    }
+
+    pub(crate) fn forget(&mut self, batch: &mut StoreBatch, table: TableId) {
+        let versions = self.0.extract_if((table, 0)..=(table, u32::MAX), |_, _| true);
+        versions.for_each(|((_, version), _)| batch.delete(Space::Undecided, keys::schema(table, version)));
     }
 
     pub(crate) fn all(&self) -> impl Iterator<Item = &TableSchema> {

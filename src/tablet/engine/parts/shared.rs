@@ -4,6 +4,7 @@ use super::chunks::each_in_chunk;
 use super::copies::part_of;
 use super::histories::Histories;
 use super::keyspace::{damaged, scan};
+use super::local_read::LocalKept;
 use super::runs::{Runs, StoredRecord, missing, record_in_run};
 use super::wal::WalEnds;
 use crate::coordinator::ReadPoint;
@@ -31,6 +32,7 @@ pub(crate) struct Shared<S> {
     truncations: RwLock<Arc<Truncations>>,
     /// The oldest read point that is kept apart. Raised by the worker *before* it drops what lies below.
     kept: RwLock<ReadPoint>,
+    pub(crate) local_kept: RwLock<LocalKept>,
     /// Changed by the worker alone, but for what is in memory of them.
     runs: Mutex<Runs>,
 }
@@ -89,6 +91,7 @@ impl<S: Store> Shared<S> {
             number: OnceLock::new(),
             truncations: RwLock::new(Arc::new(recover_truncations(store)?)),
             kept: RwLock::new(ReadPoint { position, time }),
+            local_kept: RwLock::default(),
             runs: Mutex::new(runs),
         })
     }

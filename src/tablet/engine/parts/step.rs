@@ -15,6 +15,8 @@ pub(crate) struct Step {
     pub(crate) switches: Vec<(TableId, SourceTabletId, SwitchAt)>,
     /// Where it moves the end of the tablet's own WAL.
     pub(crate) wal_end: Option<WalPosition>,
+    /// The time of the last local commit that it makes whole.
+    pub(crate) local_applied: Option<HybridTime>,
     /// The branches that are being applied, if what they do depends on what is there. Whoever finds them after a crash must
     /// know that a part of them was written.
     pub(crate) part_of: Vec<BranchId>,

@@ -6,16 +6,17 @@
 
 use super::schemas::Schemas;
 use super::step::{Step, WalPosition};
+use super::wal_readers::WalReaders;
 use crate::proto::cdc;
 use crate::proto::cdc::cdc_record::Record;
-use crate::record::{HybridTime, Key, ReplicaTabletId, TableId, TableSchema, TransactionId};
+use crate::record::{HybridTime, Key, ReplicaTabletId, Row, TableId, TableSchema, TransactionId};
 use crate::tablet::format::{Raw, StoredOp, StoredWal, StoredWrite, decode, decode_row, encode};
 use crate::tablet::keys::{self, KeyKind, KeyReader};
 use crate::tablet::store::{Space, Store, StoreBatch};
 use crate::tablet::{Result, TabletError};
 use bytes::Bytes;
 use prost::Message;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use tokio::sync::watch;
 
 /// The term of every position: a WAL has one writer for ever, and its indexes are never given twice.
@@ -41,8 +42,7 @@ pub(crate) struct OwnWal {
     end: WalPosition,
     /// Everything at or below was trimmed.
     trimmed: WalPosition,
-    /// The last position that each reader acknowledged.
-    readers: BTreeMap<String, u64>,
+    pub(crate) readers: WalReaders,
     /// Shapes whose Schema record was written since the tablet was opened.
     known: BTreeSet<(TableId, u32)>,
     /// Write records of the transaction that is being applied.
@@ -60,12 +60,15 @@ pub(crate) enum WalTransaction {
     /// What a truncation at this time removed of what that one wrote on this tablet: each tablet's is a transaction of its own
     /// (see `operations/truncate.rs`).
     Removed(TransactionId, HybridTime, ReplicaTabletId),
+    /// A local commit or drop, by its time, which no other has.
+    Local(HybridTime),
 }
 
 /// The transaction's id in the stream.
 fn transaction_id(said: WalTransaction) -> Option<cdc::SourceTransactionId> {
     let id = match said {
         WalTransaction::Decided(id) => id.0.to_be_bytes().to_vec(),
+        WalTransaction::Local(time) => format!("local-{time}").into_bytes(),
         WalTransaction::Removed(id, at, tablet) => {
             [&id.0.to_be_bytes()[..], &at.to_u64().to_be_bytes(), &tablet.0.to_be_bytes()].concat()
         }
@@ -99,9 +102,13 @@ pub(crate) fn stored_record(value: &[u8]) -> Result<(cdc::CdcRecord, usize)> {
     Ok((record, bytes.len()))
 }
 
-/// A key as a CDC service sends it.
-pub(crate) fn key_record(key: &Key) -> Vec<Bytes> {
-    key.columns().unwrap_or_default().into_iter().map(Bytes::from).collect()
+/// A key as a CDC service sends it. That of a table of one's own is made to sort, and its texts are in the row.
+pub(crate) fn key_record(schema: &TableSchema, key: &Key, row: Option<&Row>) -> Vec<Bytes> {
+    let Some(row) = row.filter(|_| schema.table.is_local()) else {
+        return key.columns().unwrap_or_default().into_iter().map(Bytes::from).collect();
+    };
+    let cells = schema.columns.iter().zip(&row.cells).filter(|(column, _)| column.key);
+    cells.map(|(_, cell)| Bytes::copy_from_slice(cell.text().unwrap_or_default())).collect()
 }
 
 fn newest_commit<S: Store>(store: &S) -> Result<HybridTime> {
@@ -116,7 +123,7 @@ fn newest_commit<S: Store>(store: &S) -> Result<HybridTime> {
 
 impl OwnWal {
     /// Finds the WAL again, without the half of a transaction that a crash left at its end.
-    pub(crate) fn recover<S: Store>(store: &S) -> Result<Self> {
+    pub(crate) fn recover<S: Store>(store: &S, safe_time: HybridTime) -> Result<Self> {
         let mut wal = Self::default();
         if let Some(value) = store.get(Space::Wal, &KeyKind::WalEnd.only())? {
             let (index, bytes) = decode("the WAL's end", value.as_ref())?;
@@ -143,12 +150,8 @@ impl OwnWal {
             half.delete(Space::Wal, entry?.0.as_ref().to_vec());
         }
         store.write(half)?;
-        let (from, below) = KeyKind::WalReader.all();
-        for entry in store.scan(Space::Wal, &from, &below) {
-            let (key, value) = entry?;
-            let name = String::from_utf8_lossy(&key.as_ref()[1..]).into_owned();
-            wal.readers.insert(name, decode("a WAL reader", value.as_ref())?);
-        }
+        wal.readers = WalReaders::recover(store)?;
+        wal.readers.note_safe_time(wal.end.index, safe_time, wal.trimmed.index);
         wal.ends.send_replace(WalEnds { written: wal.end.index, durable: wal.end.index });
         Ok(wal)
     }
@@ -173,8 +176,9 @@ impl OwnWal {
         self.newest
     }
 
-    pub(crate) fn is_trimmed(&self) -> bool {
-        self.trimmed.index > 0
+    /// Everything at or below this index is gone.
+    pub(crate) fn trimmed(&self) -> u64 {
+        self.trimmed.index
     }
 
     fn append(&mut self, batch: &mut StoreBatch, record: Record) -> Result {
@@ -223,17 +227,14 @@ impl OwnWal {
         if self.known.insert((schema.table, schema.version)) {
             self.append(&mut step.batch, Record::Schema(schema_record(schema)))?;
         }
+        let key = key_record(schema, &Key(Bytes::copy_from_slice(write.key.0)), row.as_ref());
         let operation = match (write.op, row) {
             (StoredOp::Truncate, _) => Operation::Truncate(cdc::Truncate {}),
+            (StoredOp::Remove(_), _) if write.table.is_local() => Operation::Delete(cdc::Delete {}),
             (_, Some(row)) => Operation::Put(row.into()),
             (_, None) => Operation::Delete(cdc::Delete {}),
         };
-        let record = cdc::Write {
-            transaction: transaction_id(transaction),
-            table,
-            key: key_record(&Key(Bytes::copy_from_slice(write.key.0))),
-            operation: Some(operation),
-        };
+        let record = cdc::Write { transaction: transaction_id(transaction), table, key, operation: Some(operation) };
         self.records += 1;
         self.append(&mut step.batch, Record::Write(record))
     }
@@ -270,6 +271,7 @@ impl OwnWal {
     pub(crate) fn safe_time(&mut self, step: &mut Step, time: HybridTime) -> Result {
         let record = Record::SafeTime(cdc::SafeTime { hybrid_time: time.to_u64() });
         self.append(&mut step.batch, record)?;
+        self.readers.note_safe_time(self.at.index, time, self.trimmed.index);
         self.end(step)
     }
 
@@ -289,9 +291,9 @@ impl OwnWal {
         needs_copy: bool,
         most_bytes: u64,
     ) -> Result {
-        let acknowledged = match self.readers.values().min() {
+        let acknowledged = match self.readers.acknowledged() {
             None if needs_copy => self.end.index,
-            acknowledged => acknowledged.copied().unwrap_or_default(),
+            acknowledged => acknowledged.unwrap_or_default(),
         };
         let through = |index: u64| match store.get(Space::Wal, &keys::wal(index + 1))? {
             Some(next) => Ok::<_, TabletError>(decode::<StoredWal<'_>>("a WAL record", next.as_ref())?.before),
@@ -329,20 +331,12 @@ impl OwnWal {
         Ok(())
     }
 
-    /// A reader has everything up to here; a new reader is noted from here on.
-    pub(crate) fn acknowledge<S: Store>(&mut self, store: &S, reader: &str, index: u64) -> Result {
-        if self.readers.get(reader).is_some_and(|held| *held >= index) {
-            return Ok(());
-        }
-        self.keep_after(store, reader, index)
-    }
-
-    /// Keeps what follows this index for a reader.
-    pub(crate) fn keep_after<S: Store>(&mut self, store: &S, reader: &str, index: u64) -> Result {
-        let mut batch = StoreBatch::default();
-        batch.put(Space::Wal, keys::wal_reader(reader), encode(&index)?);
-        store.write(batch)?;
-        self.readers.insert(reader.to_owned(), index);
-        Ok(())
+    /// Trims so many records more, of a WAL that is not written any more; whether there were any.
+    pub(crate) fn trim_rest(&mut self, batch: &mut StoreBatch, most: u64) -> bool {
+        let (from, upto) = (self.trimmed.index + 1, self.end.index.min(self.trimmed.index + most));
+        (from..=upto).for_each(|index| batch.delete(Space::Wal, keys::wal(index)));
+        // What is left is of use to nobody, and does not count.
+        self.trimmed = WalPosition { index: upto, bytes: self.end.bytes };
+        from <= upto
     }
 }

@@ -30,7 +30,7 @@ impl<S: Store> Engine<S> {
         work.sort_by_key(|Decided { position, work }| {
             let place = match work {
                 Work::TableSwitch { switch: TableSwitch::Begun { .. }, .. } => 0,
-                Work::Commit { .. } | Work::Discard { .. } | Work::Left { .. } => 1,
+                Work::Commit { .. } | Work::Discard { .. } | Work::Left { .. } | Work::Local(_) => 1,
                 Work::TableSwitch { switch: TableSwitch::Shown { .. } | TableSwitch::Hidden { .. }, .. } => 2,
             };
             (*position, place)
@@ -81,7 +81,7 @@ impl<S: Store> TabletState<S> {
                         self.commit_to_copies(applying, branches)?;
                     }
                 }
-                Work::Discard { .. } | Work::Left { .. } => {}
+                Work::Discard { .. } | Work::Left { .. } | Work::Local(_) => {}
             }
             if step.batch.bytes >= APPLY_BYTES {
                 self.finish(&mut step)?;

@@ -193,7 +193,7 @@ fn pieces<S: Store>(
     while at.decision < end {
         let branches: &[BranchId] = match work.get(at.decision).map(|decided| &decided.work) {
             Some(Work::Commit { branches, .. }) => branches,
-            Some(Work::Discard { .. } | Work::TableSwitch { .. } | Work::Left { .. }) | None => &[],
+            Some(Work::Discard { .. } | Work::TableSwitch { .. } | Work::Left { .. } | Work::Local(_)) | None => &[],
         };
         while let Some(&branch) = branches.get(at.branch) {
             let (decision, stream) = (at.decision, branch.stream);

@@ -17,7 +17,7 @@ impl<S: Store> PostgresTablet<S> {
         let source_progress = self.source_progress(&batch.work);
         let newest = batch.work.iter().filter_map(|Decided { work, .. }| match work {
             Work::Commit { time, .. } => Some(*time),
-            Work::TableSwitch { .. } | Work::Discard { .. } | Work::Left { .. } => None,
+            Work::TableSwitch { .. } | Work::Discard { .. } | Work::Left { .. } | Work::Local(_) => None,
         });
         let newest = newest.max();
         self.large_transactions.applied(&batch.work);

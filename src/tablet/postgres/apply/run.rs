@@ -36,7 +36,7 @@ fn several_streams(decided: &Decided) -> bool {
         Work::Commit { branches, .. } => {
             branches.iter().any(|branch| Some(branch.stream) != branches.first().map(|first| first.stream))
         }
-        Work::Discard { .. } | Work::TableSwitch { .. } | Work::Left { .. } => false,
+        Work::Discard { .. } | Work::TableSwitch { .. } | Work::Left { .. } | Work::Local(_) => false,
     }
 }
 

@@ -37,7 +37,7 @@ pub(crate) fn parts_shown(work: &[Decided]) -> Vec<PartSwitch> {
             };
             Some(PartSwitch { position: *position, table: *table, stream: *stream, shown })
         }
-        Work::Commit { .. } | Work::Discard { .. } | Work::Left { .. } => None,
+        Work::Commit { .. } | Work::Discard { .. } | Work::Left { .. } | Work::Local(_) => None,
     });
     shown.collect()
 }

@@ -1,0 +1,61 @@
+//! The change streams of a daemon's embedded tablets, for a next replica. Tablet servers serve theirs themselves.
+
+use super::Inspect;
+use crate::applier::local::LocalTables;
+use crate::proto::cdc::{GetRowsRequest, GetRowsResponse, SubscribeResponse};
+use crate::record::{OpId, SourceTransactionId};
+use crate::tablet::change_log::{ChangeLog, ChangeLogError, ChangePage, NotRunning, ReadChanges};
+use async_trait::async_trait;
+use std::sync::Arc;
+
+pub(super) struct EmbeddedChanges(pub(super) Arc<dyn Inspect>);
+
+impl EmbeddedChanges {
+    fn tables(&self) -> Result<LocalTables, ChangeLogError> {
+        self.0.local_tables().map_err(|error| ChangeLogError::Unavailable(error.message))
+    }
+
+    fn of(&self, tablet: &str) -> Result<Arc<dyn ChangeLog>, ChangeLogError> {
+        let found = self.tables()?.change_logs().into_iter().find(|(name, _)| name == tablet);
+        found.map(|(_, log)| log).ok_or_else(|| ChangeLogError::NotFound(tablet.to_owned()))
+    }
+}
+
+#[async_trait]
+impl ChangeLog for EmbeddedChanges {
+    async fn tablets(&self) -> Result<Vec<String>, ChangeLogError> {
+        Ok(self.tables()?.change_logs().into_iter().map(|(name, _)| name).collect())
+    }
+
+    fn has_all_tablets(&self) -> bool {
+        true
+    }
+
+    async fn read(&self, request: ReadChanges) -> Result<ChangePage, ChangeLogError> {
+        self.of(&request.tablet)?.read(request).await
+    }
+
+    fn history(&self, tablet: &str, earlier: &str) -> Result<(String, Option<OpId>), ChangeLogError> {
+        self.of(tablet)?.history(tablet, earlier)
+    }
+
+    async fn subscribe(&self, tablet: &str, reader: Option<String>) -> Result<SubscribeResponse, ChangeLogError> {
+        let subscribed = self.of(tablet)?.subscribe(tablet, reader).await?;
+        // The tablet may have kept no WAL until now, and then does not know the newest commit that it has applied.
+        let newest =
+            self.tables()?.newest_commit().await.map_err(|error| ChangeLogError::Unavailable(error.message))?;
+        Ok(SubscribeResponse { since: subscribed.since.max(newest.to_u64()).max(1), ..subscribed })
+    }
+
+    async fn rows(&self, request: GetRowsRequest) -> Result<GetRowsResponse, ChangeLogError> {
+        self.of(&request.tablet)?.rows(request).await
+    }
+
+    async fn check_transactions(
+        &self,
+        tablet: &str,
+        transactions: Vec<SourceTransactionId>,
+    ) -> Result<NotRunning, ChangeLogError> {
+        self.of(tablet)?.check_transactions(tablet, transactions).await
+    }
+}

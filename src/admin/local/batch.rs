@@ -1,0 +1,59 @@
+//! Operations that each succeed or fail by themselves. Those that succeed share one commit.
+
+use super::wire;
+use crate::applier::ScanAt;
+use crate::applier::local::{LocalChange, LocalTables, LocalTransaction};
+use crate::limits::GRPC_MESSAGE_BYTES_MAX;
+use crate::local::{LocalError, Reason};
+use crate::proto::local::operation::Operation;
+use crate::proto::local::{self as pb, OperationResult};
+use prost::Message;
+
+pub(super) async fn run(
+    tables: &LocalTables,
+    operations: Vec<pb::Operation>,
+) -> Result<Vec<OperationResult>, LocalError> {
+    let transaction = tables.begin(ScanAt::Safe)?;
+    let is_read = |operation: &pb::Operation| matches!(operation.operation, Some(Operation::Get(_)));
+    let mut results = vec![OperationResult::default(); operations.len()];
+    // Reads come first: none shows a write whose commit may fail.
+    let (reads, writes): (Vec<_>, Vec<_>) =
+        operations.into_iter().enumerate().partition(|(_, operation)| is_read(operation));
+    let (mut written, mut bytes) = (Vec::new(), 0);
+    for (place, operation) in reads.into_iter().chain(writes) {
+        let is_write = !is_read(&operation);
+        let done = match !is_write && bytes > GRPC_MESSAGE_BYTES_MAX / 2 {
+            true => Err(Reason::TooLarge.error("the answer is full; ask for this row in another batch")),
+            false => run_one(&transaction, operation).await,
+        };
+        match done {
+            Ok(_) if is_write => written.push(place),
+            Ok(row) => results[place].row = row,
+            Err(error) => results[place].error = Some(error.into()),
+        }
+        bytes += results[place].encoded_len();
+        // Operations that wait for nothing would keep the thread.
+        tokio::task::consume_budget().await;
+    }
+    if let Err(error) = transaction.commit().await {
+        written.into_iter().for_each(|place| results[place].error = Some(error.clone().into()));
+    }
+    Ok(results)
+}
+
+async fn run_one(transaction: &LocalTransaction, operation: pb::Operation) -> Result<Option<pb::Row>, LocalError> {
+    let table = transaction.table(&operation.table)?;
+    let change = match operation
+        .operation
+        .ok_or_else(|| Reason::BadRequest.error("the operation is none of get, put, insert and delete"))?
+    {
+        Operation::Get(key) => {
+            let row = transaction.get(&table, &table.key(&wire::key(key))?).await?;
+            return Ok(row.map(|row| wire::row(table.cells(&row))));
+        }
+        Operation::Put(row) => LocalChange::Put(wire::values(row)?),
+        Operation::Insert(row) => LocalChange::Insert(wire::values(row)?),
+        Operation::Delete(key) => LocalChange::Delete(wire::key(key)),
+    };
+    transaction.try_write(&table, &[change]).await.map(|()| None)
+}

@@ -1,0 +1,11 @@
+//! Tables of one's own over gRPC: the service on the admin listener, and a client for it.
+
+mod batch;
+mod client;
+mod registry;
+mod service;
+mod wire;
+
+pub use client::{BatchOperation, LocalClient, RemoteTransaction, TextRow};
+pub use registry::Registry;
+pub(super) use service::local_service;

@@ -1,0 +1,307 @@
+//! The running replica as the console's [`Database`].
+//!
+//! A table of one's own always has a key. One that SQL creates without gets a last column for it, which nobody sees here.
+
+use super::database::{
+    Change, Database, Page, Pages, RowChange, Table, TableColumn, TextColumn, Transaction, Update, Values,
+};
+use super::error::{Result, SqlError};
+use crate::admin::Inspect;
+use crate::applier::ScanAt;
+use crate::applier::local::{AnyTable, FeedChange, FeedEvent, LocalChange, LocalTables, LocalTransaction};
+use crate::local::{LocalError, Reason, Shape};
+use crate::record::{Key, LocalColumn, PackedRows, split_table_name, table_name};
+use crate::tablet::KeyRange;
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::stream::{BoxStream, StreamExt, try_unfold};
+use rand::{Rng, SeedableRng};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+const HIDDEN_KEY: &str = "untorn_row";
+
+/// # Errors
+/// This process does not lead, or the replica is a PostgreSQL server.
+pub fn database(inspect: &dyn Inspect) -> Result<Arc<dyn Database>> {
+    Ok(Arc::new(Replica(inspect.local_tables()?)))
+}
+
+impl From<LocalError> for SqlError {
+    fn from(error: LocalError) -> Self {
+        let code = match error.reason {
+            Reason::Conflict => "40001",
+            Reason::Aborted => "40000",
+            Reason::Expired => "25P04",
+            Reason::OutcomeUnknown => "40003",
+            Reason::AlreadyCommitted | Reason::UnknownTransaction => "25000",
+            Reason::UnknownTable => "42P01",
+            Reason::TableExists => "42P07",
+            Reason::Replicated => "25006",
+            Reason::DuplicateKey => "23505",
+            Reason::NullValue => "23502",
+            Reason::BadValue => "22P02",
+            Reason::OutOfRange => "22003",
+            Reason::TooLong => "22001",
+            Reason::TooLarge => "54000",
+            Reason::BadRequest => "0A000",
+            Reason::TimeNotKept => "72000",
+            Reason::Exhausted => "53000",
+            Reason::PostgresReplica | Reason::ClockOffset | Reason::Unavailable => "55000",
+        };
+        Self::new(code, error.message)
+    }
+}
+
+struct Replica(LocalTables);
+
+fn has_hidden_key(shape: &Shape) -> bool {
+    shape.table.columns.last().is_some_and(|last| last.key && last.name == HIDDEN_KEY)
+}
+
+fn full_name(table: &Table) -> String {
+    table_name(&table.schema, &table.name)
+}
+
+fn described(table: &AnyTable) -> Arc<Table> {
+    let columns = match table {
+        AnyTable::Local(shape) => {
+            let shown = shape.table.columns.iter().take(shape.table.columns.len() - usize::from(has_hidden_key(shape)));
+            let column = |LocalColumn { name, type_name, key, not_null, default }| TableColumn {
+                name,
+                type_name,
+                key,
+                not_null,
+                default,
+            };
+            shown.cloned().map(column).collect()
+        }
+        AnyTable::Replicated(_) => {
+            let columns = table.columns().into_iter();
+            columns
+                .map(|column| TableColumn {
+                    name: column.name,
+                    type_name: column.type_name,
+                    key: column.key,
+                    not_null: column.key,
+                    default: None,
+                })
+                .collect()
+        }
+    };
+    let (schema, name) = split_table_name(table.name()).unwrap_or(("public".into(), table.name()));
+    Arc::new(Table {
+        id: table.id(),
+        schema: schema.into_owned(),
+        name: name.to_owned(),
+        columns,
+        is_local: table.id().is_local(),
+    })
+}
+
+#[async_trait]
+impl Database for Replica {
+    fn local_schema(&self) -> String {
+        self.0.settings().schema.clone()
+    }
+
+    fn tables(&self) -> Result<Vec<Arc<Table>>> {
+        Ok(self.0.all().iter().map(described).collect())
+    }
+
+    fn begin(&self, at: ScanAt) -> Result<Arc<dyn Transaction>> {
+        Ok(Arc::new(ReplicaTransaction { transaction: self.0.begin(at)?, has_written: AtomicBool::new(false) }))
+    }
+
+    async fn create_table(&self, name: &str, columns: Vec<TableColumn>) -> Result {
+        if columns.iter().any(|column| column.name == HIDDEN_KEY) {
+            return Err(SqlError::new(
+                "42701",
+                format!("column name \"{HIDDEN_KEY}\" conflicts with a system column name"),
+            ));
+        }
+        let column = |TableColumn { name, type_name, key, not_null, default }| LocalColumn {
+            name,
+            type_name,
+            key,
+            not_null,
+            default,
+        };
+        let mut columns: Vec<_> = columns.into_iter().map(column).collect();
+        if !columns.iter().any(|column| column.key) {
+            columns.push(LocalColumn {
+                name: HIDDEN_KEY.into(),
+                type_name: "text".into(),
+                key: true,
+                ..LocalColumn::default()
+            });
+        }
+        self.0.create_table(&table_name(&self.0.settings().schema, name), columns).await?;
+        Ok(())
+    }
+
+    async fn drop_table(&self, table: &Table) -> Result {
+        Ok(self.0.drop_table(&full_name(table)).await?)
+    }
+
+    async fn subscribe(&self, table: &Table, with_rows: bool) -> Result<BoxStream<'static, Result<Update>>> {
+        let (width, has_key) = (table.columns.len(), table.columns.iter().any(|column| column.key));
+        let feed = self.0.subscribe(self.0.table(&full_name(table))?, with_rows, !has_key).await?;
+        let shown = move |mut values: Values| {
+            values.resize(width, None);
+            values
+        };
+        let change = move |change| match change {
+            FeedChange::Upsert(values) => RowChange::Upsert(shown(values)),
+            FeedChange::Delete(values) => RowChange::Delete(shown(values)),
+        };
+        let updates = try_unfold(feed, move |mut feed| async move {
+            let update = match feed.next().await? {
+                FeedEvent::Rows { time, rows } => Update::Rows { time, rows: rows.into_iter().map(shown).collect() },
+                FeedEvent::Transaction { time, changes } => {
+                    Update::Transaction { time, changes: changes.into_iter().map(change).collect() }
+                }
+                FeedEvent::Progress(time) => Update::Progress(time),
+            };
+            Ok(Some((update, feed)))
+        });
+        Ok(updates.boxed())
+    }
+}
+
+struct ReplicaTransaction {
+    transaction: Arc<LocalTransaction>,
+    has_written: AtomicBool,
+}
+
+impl ReplicaTransaction {
+    /// The table, unless its columns have changed since the statement was planned.
+    fn table(&self, table: &Table) -> Result<AnyTable> {
+        let found = self.transaction.table_numbered(&full_name(table), table.id)?;
+        if let AnyTable::Replicated(versions) = &found {
+            let now = versions
+                .last()
+                .into_iter()
+                .flat_map(|schema| &schema.columns)
+                .map(|column| (&column.name, &column.type_name));
+            if !now.eq(table.columns.iter().map(|column| (&column.name, &column.type_name))) {
+                return Err(SqlError::new(
+                    "40001",
+                    format!("the columns of {} have changed just now; run the statement again", found.name()),
+                ));
+            }
+        }
+        Ok(found)
+    }
+}
+
+/// What the engine names a row by: the texts of its key, from which a delete is made.
+fn row_name(shape: &Shape, row: &[u8]) -> Key {
+    Key::from_columns(shape.key_texts(row).iter().map(|text| &text[..]))
+}
+
+fn key_texts(name: &Key) -> Vec<Bytes> {
+    name.columns().unwrap_or_default().into_iter().map(Bytes::from).collect()
+}
+
+fn page(table: &AnyTable, rows: &PackedRows, wanted: &[usize]) -> Page {
+    let column = || TextColumn {
+        text: Vec::new(),
+        ends: Vec::with_capacity(rows.len()),
+        is_null: Vec::with_capacity(rows.len()),
+    };
+    let mut columns: Vec<_> = wanted.iter().map(|_| column()).collect();
+    for row in rows.iter().filter(|_| !wanted.is_empty()) {
+        let cells = table.cells(row.row);
+        columns.iter_mut().zip(wanted).for_each(|(column, place)| column.push(cells.get(*place).copied().flatten()));
+    }
+    let keys = match table {
+        AnyTable::Local(shape) => rows.iter().map(|row| row_name(shape, row.row)).collect(),
+        AnyTable::Replicated(_) => Vec::new(),
+    };
+    Page { rows: rows.len(), keys, columns }
+}
+
+/// Keys for rows that have none: they rise within a statement, and with time.
+fn hidden_keys() -> impl Iterator<Item = Option<Bytes>> {
+    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default().as_micros();
+    let statement: u64 = rand::rngs::SmallRng::from_os_rng().random();
+    (0_u64..).map(move |row| Some(format!("{now:013x}{statement:016x}{row:08x}").into()))
+}
+
+/// An update that keeps its key is a put. Deletes come before all puts, so that rows may swap their keys.
+fn local_changes(shape: &Shape, changes: Vec<Change>) -> Result<Vec<LocalChange>> {
+    let mut hidden = has_hidden_key(shape).then(hidden_keys);
+    let (mut moved, mut local) = (Vec::new(), Vec::with_capacity(changes.len()));
+    for change in changes {
+        local.push(match (change, &mut hidden) {
+            (Change::Delete(name), _) => LocalChange::Delete(key_texts(&name)),
+            (Change::Insert(values), None) => LocalChange::Insert(values),
+            (Change::Put(values), None) => LocalChange::Put(values),
+            (Change::Insert(values) | Change::Put(values), Some(keys)) => {
+                LocalChange::Put(values.into_iter().chain(keys.next()).collect())
+            }
+            (Change::Update(name, values), Some(_)) => {
+                LocalChange::Put(values.into_iter().chain(key_texts(&name).into_iter().map(Some)).collect())
+            }
+            (Change::Update(name, values), None) if row_name(shape, &shape.put(&values)?.row) == name => {
+                LocalChange::Put(values)
+            }
+            (Change::Update(name, values), None) => {
+                moved.push(LocalChange::Delete(key_texts(&name)));
+                LocalChange::Insert(values)
+            }
+        });
+    }
+    moved.append(&mut local);
+    Ok(moved)
+}
+
+#[async_trait]
+impl Transaction for ReplicaTransaction {
+    fn scan(&self, table: &Table, columns: &[usize]) -> Result<Vec<Pages>> {
+        let (table, wanted) = (self.table(table)?, columns.to_vec());
+        let scan = self.transaction.scan(&table, KeyRange::default(), None)?;
+        // Who selects from a small table of his own without ORDER BY likes to see it in order.
+        let scan = if table.id().is_local() { scan } else { scan.in_any_order() };
+        let pages = try_unfold((scan, table, wanted), |(mut scan, table, wanted)| async move {
+            let Some(rows) = scan.next().await? else { return Ok(None) };
+            Ok(Some((page(&table, &rows, &wanted), (scan, table, wanted))))
+        });
+        Ok(vec![pages.boxed()])
+    }
+
+    async fn get(&self, table: &Table, key: &[Bytes]) -> Result<Option<(Key, Values)>> {
+        let table = self.table(table)?;
+        let key = match table.key(key) {
+            // No row has a key that its column cannot hold.
+            Err(error) if matches!(error.reason, Reason::OutOfRange | Reason::TooLong | Reason::TooLarge) => {
+                return Ok(None);
+            }
+            key => key?,
+        };
+        let row = self.transaction.get(&table, &key).await?;
+        Ok(row.map(|row| (table.writable().map_or(key, |shape| row_name(shape, &row)), table.values(&row))))
+    }
+
+    async fn write(&self, table: &Table, changes: Vec<Change>) -> Result {
+        let table = self.table(table)?;
+        let changes = local_changes(table.writable()?, changes)?;
+        self.has_written.fetch_or(!changes.is_empty(), Relaxed);
+        Ok(self.transaction.write(&table, &changes).await?)
+    }
+
+    async fn commit(&self) -> Result {
+        // One that has only read has nothing to lose, however long it took.
+        if !self.has_written.load(Relaxed) {
+            self.transaction.rollback();
+            return Ok(());
+        }
+        let id = self.transaction.id().await?;
+        self.transaction
+            .commit()
+            .await
+            .map(drop)
+            .map_err(|error| SqlError { detail: Some(format!("The transaction's id is {id}.")), ..error.into() })
+    }
+}
