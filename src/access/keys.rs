@@ -40,6 +40,8 @@ pub struct ServerFiles {
     pub key: PathBuf,
     /// The authorities whose certificates callers must show.
     pub client_ca: PathBuf,
+    /// Callers may give a password in place of a certificate. Then `client_ca` may be empty.
+    pub has_passwords: bool,
 }
 
 /// A connecting side's files, in PEM.
@@ -87,7 +89,11 @@ trait Files: Send + Sync + 'static {
     fn read(&self) -> Result<Pem, KeyError> {
         let [cert, key, authorities] = self.paths();
         let read = |path: &Path| std::fs::read(path).map_err(|error| KeyError::of(path)(&error));
-        Ok([read(cert)?, read(key)?, read(authorities)?])
+        Ok([read(cert)?, read(key)?, if self.has_authorities() { read(authorities)? } else { Vec::new() }])
+    }
+
+    fn has_authorities(&self) -> bool {
+        true
     }
 }
 
@@ -117,11 +123,13 @@ impl Files for ServerFiles {
         [&self.cert, &self.key, &self.client_ca]
     }
 
+    fn has_authorities(&self) -> bool {
+        !self.has_passwords || !self.client_ca.as_os_str().is_empty()
+    }
+
     fn make(&self, pem: &Pem) -> Result<Serving, KeyError> {
         let provider = Arc::new(default_provider());
-        let roots = Arc::new(roots(&self.client_ca, &pem[2])?);
-        let verifier = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider)).build();
-        let verifier = verifier.map_err(|error| KeyError::of(&self.client_ca)(&error))?;
+        let verifier = self.callers(&pem[2], &provider)?;
         let builder = ServerConfig::builder_with_provider(provider).with_protocol_versions(&[&rustls::version::TLS13]);
         let builder =
             builder.map_err(|error| KeyError::of(&self.cert)(&error))?.with_client_cert_verifier(Arc::clone(&verifier));
@@ -165,6 +173,20 @@ impl Files for ClientFiles {
 }
 
 impl ServerFiles {
+    fn callers(
+        &self,
+        authorities: &[u8],
+        provider: &Arc<CryptoProvider>,
+    ) -> Result<Arc<dyn ClientCertVerifier>, KeyError> {
+        if !self.has_authorities() {
+            return Ok(WebPkiClientVerifier::no_client_auth());
+        }
+        let roots = Arc::new(roots(&self.client_ca, authorities)?);
+        let builder = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(provider));
+        let builder = if self.has_passwords { builder.allow_unauthenticated() } else { builder };
+        builder.build().map_err(|error| KeyError::of(&self.client_ca)(&error))
+    }
+
     /// Whether the files make TLS now.
     ///
     /// # Errors

@@ -23,6 +23,9 @@ use tokio_stream::Stream;
 use tokio_util::either::Either;
 use tonic::transport::server::Connected;
 
+/// A connection with TLS, for as long as its caller's certificate counts.
+pub type Secured = Trusted<TlsStream<TcpStream>>;
+
 /// A listener, with what it asks of callers.
 pub struct Listener {
     tcp: TcpListener,
@@ -108,11 +111,28 @@ async fn handshake(
     let Some(Guard { keys, grants }) = guard else {
         return Some(AcceptedConnection { io: Either::Left(tcp), peer: Peer::anyone(address), _permit: permit });
     };
+    let (tls, peer) = shake_hands(tcp, address, keys, &grants, None).await?;
+    Some(AcceptedConnection { io: Either::Right(Box::new(tls)), peer, _permit: permit })
+}
+
+/// A connection with TLS, and who calls; `None`, with a line in the log, where that fails. `protocol` is what is spoken in it, if
+/// not HTTP in either version.
+pub async fn shake_hands(
+    tcp: TcpStream,
+    address: SocketAddr,
+    keys: Arc<ServerKeys>,
+    grants: &[Grant],
+    protocol: Option<&str>,
+) -> Option<(Secured, Peer)> {
     let shaken = async {
         // The caller has read its own files when it says hello. Only ours, read after that, are sure to know the authority
         // of a certificate that it was just given.
         let hello = LazyConfigAcceptor::new(Acceptor::default(), tcp).await?;
-        hello.into_stream(keys.current()).await
+        let mut config = keys.current();
+        if let Some(protocol) = protocol {
+            Arc::make_mut(&mut config).alpn_protocols = vec![protocol.into()];
+        }
+        hello.into_stream(config).await
     };
     let tls = match timeout(Duration::from_millis(HANDSHAKE_MS), shaken).await {
         Ok(Ok(tls)) => tls,
@@ -125,16 +145,20 @@ async fn handshake(
             return None;
         }
     };
-    let shown: Vec<_> = tls.get_ref().1.peer_certificates()?.iter().map(|shown| shown.clone().into_owned()).collect();
-    let peer = Peer::certified(address, shown.first()?, &grants);
+    let shown = tls.get_ref().1.peer_certificates().unwrap_or_default();
+    let shown: Vec<_> = shown.iter().map(|shown| shown.clone().into_owned()).collect();
+    let Some(own) = shown.first() else {
+        return Some((Trusted::new(tls, std::future::pending()), Peer::unknown(address)));
+    };
+    let peer = Peer::certified(address, own, grants);
     let who = peer.to_string();
     let distrusted = async move { format!("the certificate of {who}: {}", keys.distrusted(&shown).await) };
-    Some(AcceptedConnection { io: Either::Right(Box::new(Trusted::new(tls, distrusted))), peer, _permit: permit })
+    Some((Trusted::new(tls, distrusted), peer))
 }
 
 /// A connection that may send requests, for as long as its caller's certificate counts.
 pub struct AcceptedConnection {
-    io: Either<TcpStream, Box<Trusted<TlsStream<TcpStream>>>>,
+    io: Either<TcpStream, Box<Secured>>,
     peer: Peer,
     _permit: OwnedSemaphorePermit,
 }

@@ -17,13 +17,15 @@ mod secret;
 mod serve;
 mod third_party;
 mod trusted;
+mod users;
 
 pub use audit::audit;
 pub use connect::{Address, BadAddress};
 pub use keys::{ClientFiles, ClientKeys, KeyError, Keyring, ServerFiles, ServerKeys};
-pub use listener::{AcceptedConnection, Listener};
+pub use listener::{AcceptedConnection, Listener, Secured, shake_hands};
 pub use peer::Peer;
 pub use role::{Grant, Role};
 pub use secret::Secret;
 pub use serve::serve;
 pub use third_party::ThirdPartyTls;
+pub use users::{Verifier, read_users};

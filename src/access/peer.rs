@@ -19,7 +19,7 @@ const COMMON_NAME: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.3");
 pub struct Peer {
     /// Where it calls from.
     pub address: SocketAddr,
-    /// The names in its certificate; `None` where a listener asks for none.
+    /// The names in its certificate, or the user of its password; `None` where a listener asks for none.
     pub names: Option<Arc<[String]>>,
     /// What it may do; `None` is nothing.
     pub role: Option<Role>,
@@ -35,7 +35,18 @@ impl Peer {
     /// The owner of a certificate that was verified. It has the highest role that one of its names has.
     #[must_use]
     pub fn certified(address: SocketAddr, certificate: &[u8], grants: &[Grant]) -> Self {
-        let names = names(certificate);
+        Self::named(address, names(certificate), grants)
+    }
+
+    /// Whoever has not said yet who he is: he may do nothing.
+    #[must_use]
+    pub const fn unknown(address: SocketAddr) -> Self {
+        Self { address, names: None, role: None }
+    }
+
+    /// Who has shown that these names are his.
+    #[must_use]
+    pub fn named(address: SocketAddr, names: Vec<String>, grants: &[Grant]) -> Self {
         let role = grants.iter().filter(|grant| names.contains(&grant.identity)).map(|grant| grant.role).max();
         Self { address, names: Some(names.into()), role }
     }

@@ -8,7 +8,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// A connection for as long as its peer's certificate counts: until it expires, or its authority is taken away. Then it ends,
 /// and a peer that has a newer one makes another. untorn's own read back what became of a call that was under way (rule "known outcome").
-pub(super) struct Trusted<S> {
+pub struct Trusted<S> {
     io: S,
     distrusted: Pin<Box<dyn Future<Output = String> + Send>>,
 }

@@ -37,7 +37,7 @@ fn files(folder: &Path, until: Duration) -> (ServerFiles, ClientFiles) {
     let section = || "test".to_owned();
     let shown =
         ClientFiles { section: section(), ca: ca.clone(), cert: cert.clone(), key: key.clone(), server_name: None };
-    (ServerFiles { section: section(), cert, key, client_ca: ca }, shown)
+    (ServerFiles { section: section(), cert, key, client_ca: ca, has_passwords: false }, shown)
 }
 
 /// Serves a page over TLS.

@@ -25,6 +25,7 @@ impl Build<'_> {
             cert: self.file(&tls, "cert", "name the listener's certificate"),
             key: self.file(&tls, "key", "name the certificate's private key"),
             client_ca: self.file(&tls, "client_ca", "name the authority of the callers' certificates"),
+            has_passwords: false,
         };
         self.usable(&tls, files.check());
         let key = section.key("access");
@@ -37,7 +38,7 @@ impl Build<'_> {
         Some(ListenTls { files, grants })
     }
 
-    fn grant(&mut self, entry: &Section<'_>, seen: &mut BTreeMap<String, String>) -> Option<Grant> {
+    pub(super) fn grant(&mut self, entry: &Section<'_>, seen: &mut BTreeMap<String, String>) -> Option<Grant> {
         let identity = self.required(entry, "identity", "write a name in a certificate, like \"grafana.example\"");
         let role = self.required(entry, "role", ROLES);
         if let Some(other) = seen.insert(identity.clone(), entry.path.clone()).filter(|_| !identity.is_empty()) {
