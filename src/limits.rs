@@ -32,6 +32,46 @@ pub const CONNECTIONS_MAX: usize = 4_096;
 pub const HANDSHAKES_MAX: usize = 256;
 /// Milliseconds that a caller may take for its TLS handshake: a few round trips over a bad network.
 pub const HANDSHAKE_MS: u64 = 5_000;
+/// Sessions of the console: ten times PostgreSQL's default, and a quarter of [`CONNECTIONS_MAX`], so that a cancel request gets in.
+pub const CONSOLE_SESSIONS_MAX: usize = 1_024;
+/// Bytes of one message or request to the console: a statement with its parameters, or a script.
+pub const CONSOLE_MESSAGE_BYTES_MAX: usize = 16 << 20;
+/// Bytes of a message before its sender has logged in; PostgreSQL's own limit.
+pub const CONSOLE_STARTUP_BYTES_MAX: usize = 10_000;
+/// Bytes of one statement's text. Its tree and plan take a hundred times that.
+pub const CONSOLE_STATEMENT_BYTES_MAX: usize = 1 << 20;
+/// Statements in one string: all are read before the first runs.
+pub const CONSOLE_STATEMENTS_MAX: usize = 65_536;
+/// Prepared statements of one session. Drivers keep a few hundred.
+pub const CONSOLE_PREPARED_MAX: usize = 4_096;
+/// Cursors and portals of one session. Each may hold a running query.
+pub const CONSOLE_PORTALS_MAX: usize = 256;
+/// Bytes of the texts of a session's prepared statements, and of the texts and parameters of its portals.
+pub const CONSOLE_KEPT_BYTES_MAX: usize = 32 << 20;
+/// Settings that one session has changed or made up.
+pub const CONSOLE_SETTINGS_MAX: usize = 256;
+/// Bytes of one setting's name and value.
+pub const CONSOLE_SETTING_BYTES_MAX: usize = 4_096;
+/// Bytes of answers that gather before they are written, and of messages that are read ahead.
+pub const CONSOLE_BUFFER_BYTES: usize = 64 << 10;
+/// Bytes of each buffer that an idle session keeps.
+pub const CONSOLE_IDLE_BUFFER_BYTES: usize = 2 << 10;
+/// Bytes of an answer to `POST /sql`, which is held whole.
+pub const CONSOLE_ANSWER_BYTES_MAX: usize = 64 << 20;
+/// Bytes that all queries together may hold where the configuration does not say, and the least that it may say.
+pub const CONSOLE_QUERY_MEMORY: u64 = 256 << 20;
+/// See [`CONSOLE_QUERY_MEMORY`].
+pub const CONSOLE_QUERY_MEMORY_MIN: u64 = 16 << 20;
+/// Commands whose results `SHOW COMMANDS` has; the audit lines have all.
+pub const CONSOLE_COMMANDS_KEPT: usize = 100;
+/// How long a client may take to say what it wants, and again to log in: a few round trips over a bad network.
+pub const CONSOLE_LOGIN: Duration = Duration::from_secs(10);
+/// How long a client may stand still within a message, or take nothing of an answer. Meanwhile it holds a transaction.
+pub const CONSOLE_STALL: Duration = Duration::from_secs(60);
+/// How long a statement goes on after its client has closed the connection: one may send a write and leave at once.
+pub const CONSOLE_ORPHAN: Duration = Duration::from_secs(1);
+/// How long a daemon that stops waits for its sessions' commits and last words; below [`DRAIN_MS`].
+pub const CONSOLE_DRAIN: Duration = Duration::from_secs(2);
 /// Milliseconds until a call on a tablet or on the transaction leader counts as not answered: far above a slow
 /// durability barrier, short enough that a hung server shows.
 pub const CALL_MS: u64 = 30_000;

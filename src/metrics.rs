@@ -124,6 +124,12 @@ metrics! {
         "With a shared log: when the leader took over, as seconds since the Unix epoch; 0 without a leader.";
     STANDBYS = "untorn_eligible_standbys", Gauge, [], "With a shared log: daemons that would take over.";
     TAKEOVERS = "untorn_takeovers_total", Counter, [], "Times that this daemon took a shared log over.";
+    CONSOLE_SESSIONS = "untorn_console_sessions", Gauge, [], "Sessions at the console, in all three protocols.";
+    CONSOLE_STATEMENTS = "untorn_console_statements_total", Counter, [],
+        "Statements that the console has run, without those that begin and end transactions.";
+    CONSOLE_ERRORS = "untorn_console_errors_total", Counter, [], "Errors that the console's sessions were told.";
+    CONSOLE_REFUSED = "untorn_console_refused_logins_total", Counter, [],
+        "Logins at the console with a wrong password, or without a role.";
 }
 
 /// Upper bounds, in seconds, of every histogram: from a fast barrier to a stream that was away for minutes.

@@ -53,7 +53,7 @@ pub struct BadCell {
 
 /// How a type's text form becomes JSON.
 #[derive(Clone, Copy)]
-enum JsonForm {
+pub(crate) enum JsonForm {
     Number,
     Bool,
     Json,
@@ -64,7 +64,7 @@ enum JsonForm {
 }
 
 impl JsonForm {
-    fn of(type_name: &str) -> Self {
+    pub(crate) fn of(type_name: &str) -> Self {
         match type_name {
             "int2" | "int4" | "int8" | "float4" | "float8" => Self::Number,
             "bool" => Self::Bool,
@@ -138,7 +138,7 @@ fn quote(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
 
-fn value(text: &str, form: JsonForm, out: &mut String) {
+pub(crate) fn value(text: &str, form: JsonForm, out: &mut String) {
     let is_json = || serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok();
     match form {
         // NaN and the infinities are no JSON numbers, and become strings; so does one with white space around it.

@@ -16,6 +16,7 @@ use crate::metrics::{
 };
 use crate::record::{Epoch, HybridTime, SourceTabletId};
 use crate::source::{Source, SourceError};
+use crate::tablet::TabletStats;
 use ::metrics::gauge;
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::sync::Arc;
@@ -160,14 +161,13 @@ impl Inspector {
         for (index, context) in self.streams.placed() {
             gauge!(STREAM_IN_WORK, STREAM => context.name.clone()).set(self.budget.held_by(index) as f64);
         }
-        let Some(LeaderView { reader, local, .. }) = &self.local_leader else { return };
+        let Some(LeaderView { local, .. }) = &self.local_leader else { return };
         local.set_gauges();
-        for tablet in reader.tablets.named() {
+        for (name, stats) in self.tablet_stats().await {
             // A tablet that does not answer keeps its last numbers; its absence shows in what waits for it.
-            let asked = tokio::time::timeout(STATS_DEADLINE, tablet.leader.stats()).await;
-            if let Ok(Ok(stats)) = asked {
-                gauge!(PROVISIONAL_RECORDS, TABLET => tablet.name.clone()).set(stats.provisional_records as f64);
-                gauge!(PROVISIONAL_BYTES, TABLET => tablet.name.clone()).set(stats.provisional_bytes as f64);
+            if let Some(stats) = stats {
+                gauge!(PROVISIONAL_RECORDS, TABLET => name.clone()).set(stats.provisional_records as f64);
+                gauge!(PROVISIONAL_BYTES, TABLET => name).set(stats.provisional_bytes as f64);
             }
         }
         let oldest = |coordinator: &Coordinator, now: HybridTime| {
@@ -177,6 +177,17 @@ impl Inspector {
         if let Ok(seconds) = self.query(oldest).await {
             gauge!(PROVISIONAL_OLDEST).set(seconds);
         }
+    }
+
+    /// The replica tablets by name, with what each holds if it says so soon; none where another process leads.
+    pub async fn tablet_stats(&self) -> Vec<(String, Option<TabletStats>)> {
+        let Some(reader) = self.reader() else { return Vec::new() };
+        let mut all = Vec::new();
+        for tablet in reader.tablets.named() {
+            let asked = tokio::time::timeout(STATS_DEADLINE, tablet.leader.stats()).await;
+            all.push((tablet.name.clone(), asked.ok().and_then(Result::ok)));
+        }
+        all
     }
 
     /// The sources of this process' configuration, in its order.

@@ -8,7 +8,9 @@ use super::components::tablet_names;
 use super::data_dir::{self, Holder};
 use super::{CheckArgs, CommandError, Format};
 use crate::admin::connect::{self, ServerAnswers};
-use crate::config::{self, Configuration, DaemonConfig, Faults, LeaderConfig, ReplicaConfig, SourceConfig};
+use crate::config::{
+    self, Configuration, ConsoleConfig, DaemonConfig, Faults, LeaderConfig, ReplicaConfig, SourceConfig,
+};
 use crate::coordinator::Coordinator;
 use crate::txn_log::EngineConfig;
 use log::Unread;
@@ -192,5 +194,7 @@ fn summary(config: &DaemonConfig) -> String {
         LeaderConfig::At { urls, .. } => format!("the transaction leader is at {}", urls.join(" or ")),
     };
     let (streams, pulled) = (config.source.names().len(), config.poll.len());
-    format!("{streams} streams, {pulled} of them pulled here, into {replica}; {leader}")
+    let console = config.console.iter().flat_map(ConsoleConfig::addresses);
+    let console: String = console.map(|(key, address)| format!("; {key} is {address}")).collect();
+    format!("{streams} streams, {pulled} of them pulled here, into {replica}; {leader}{console}")
 }

@@ -1,5 +1,7 @@
 //! `untorn run`: the daemon from its start to its end.
 
+#[cfg(feature = "console")]
+mod console;
 mod replicator;
 
 use super::CommandError;
@@ -17,6 +19,7 @@ use crate::tablet::engine::Worker;
 use replicator::Replicator;
 use std::future::Future;
 use std::io;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,6 +38,8 @@ pub async fn run(config: DaemonConfig, spawn: impl Fn(Worker) -> io::Result<()>)
     // Ports before folders: a second daemon on the same configuration fails before it touches anything.
     let mut keys = Keyring::default();
     let listeners = Listeners::bind(&config, &mut keys).await?;
+    #[cfg(feature = "console")]
+    let console = console::BoundConsole::bind(config.console.as_ref(), &mut keys).await?;
     let folder = DataDir::open(&config.data_dir)?;
     let starting = Replicator::start(&config, &mut keys, &spawn)?;
     let (stop, stopped) = watch::channel(false);
@@ -52,9 +57,13 @@ pub async fn run(config: DaemonConfig, spawn: impl Fn(Worker) -> io::Result<()>)
     let lsn = matches!(config.source, SourceConfig::Postgres(_));
     let inspect = replicator.inspect(lsn);
     health.running(Some(Arc::clone(&inspect)));
+    #[cfg(feature = "console")]
+    let serve_console = console.serve(Arc::clone(&inspect), is_set(left.clone()));
+    #[cfg(not(feature = "console"))]
+    let serve_console = std::future::ready(Ok(()));
     let serve_leader = serve_leader(listeners.leader, replicator.leader(), is_set(left));
     let serve_admin = server::admin(listeners.admin, inspect, health.clone(), is_set(stopped));
-    let servers = async { tokio::try_join!(serve_admin, export, serve_leader).map(|_| ()) };
+    let servers = async { tokio::try_join!(serve_admin, export, serve_leader, serve_console).map(|_| ()) };
     let mut servers = std::pin::pin!(servers);
     tracing::info!(admin = %config.admin, metrics = %config.metrics, "untorn runs");
     let ended = tokio::select! {
@@ -143,15 +152,18 @@ pub(super) const BEGIN_ANEW: &str =
 /// What to do where an address cannot be had.
 pub(super) const FREE_THE_PORT: &str = "choose a free port or stop the process that uses it";
 
-pub(super) fn cannot_listen(listen: &Listen, error: &io::Error) -> String {
-    format!("cannot listen on {listen}: {error}")
+pub(super) fn cannot_listen(address: SocketAddr, error: &io::Error) -> String {
+    format!("cannot listen on {address}: {error}")
+}
+
+async fn bind_address(key: &str, address: SocketAddr) -> Result<TcpListener, CommandError> {
+    let bound = TcpListener::bind(address).await;
+    bound.map_err(|error| CommandError::Failed(format!("{key}: {}; {FREE_THE_PORT}", cannot_listen(address, &error))))
 }
 
 /// Takes an address before anything else begins.
 pub(super) async fn bind(key: &str, listen: &Listen, keys: &mut Keyring) -> Result<Listener, CommandError> {
-    let bound = TcpListener::bind(listen.address)
-        .await
-        .map_err(|error| CommandError::Failed(format!("{key}: {}; {FREE_THE_PORT}", cannot_listen(listen, &error))))?;
+    let bound = bind_address(key, listen.address).await?;
     let Some(tls) = &listen.tls else { return Ok(bound.into()) };
     let loaded = keys.server(tls.files.clone()).map_err(CommandError::of)?;
     Ok(Listener::guarded(bound, loaded, &tls.grants))

@@ -1,5 +1,6 @@
 //! From the checked tree to the typed configuration: defaults, and the rules that hold between keys.
 
+mod console;
 mod local;
 mod log;
 mod replica;
@@ -41,9 +42,7 @@ struct Build<'a> {
 
 impl Build<'_> {
     fn daemon(&mut self, root: &Section<'_>) -> DaemonConfig {
-        if root.get("console").is_some() {
-            self.faults.push("console", "the console is not part of this version", "remove the section");
-        }
+        let console = self.console(root);
         let data_dir = self.data_dir(root);
         let source = self.source(&root.section("source"));
         let poll = self.poll(&root.section("source"), &source);
@@ -80,6 +79,7 @@ impl Build<'_> {
             leader,
             admin,
             metrics,
+            console,
             tracing: self.tracing(&root.section("tracing")),
             data_dir,
         }

@@ -63,6 +63,8 @@ pub struct DaemonConfig {
     pub admin: Listen,
     /// Where metrics are served.
     pub metrics: Listen,
+    /// `None` where it is off.
+    pub console: Option<ConsoleConfig>,
     /// What is logged, and how.
     pub tracing: TracingConfig,
 }
@@ -95,6 +97,46 @@ pub struct Listen {
 impl fmt::Display for Listen {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(&self.address, f)
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ConsoleConfig {
+    /// For PostgreSQL's protocol.
+    pub listen: Option<SocketAddr>,
+    /// For HTTP and WebSocket.
+    pub http: Option<SocketAddr>,
+    /// Of both.
+    pub tls: Option<ServerFiles>,
+    pub users_file: Option<PathBuf>,
+    /// The roles of users, and of names in certificates. Without TLS and users anybody may do everything.
+    pub grants: Vec<Grant>,
+    /// Bytes that all queries together may hold.
+    pub query_memory: u64,
+    /// What the whole configuration sets, by dotted key, without secrets: for `SHOW CONFIG`.
+    pub keys: Vec<(String, String)>,
+}
+
+impl Default for ConsoleConfig {
+    fn default() -> Self {
+        let query_memory = crate::limits::CONSOLE_QUERY_MEMORY;
+        Self {
+            listen: None,
+            http: None,
+            tls: None,
+            users_file: None,
+            grants: Vec::new(),
+            query_memory,
+            keys: Vec::new(),
+        }
+    }
+}
+
+impl ConsoleConfig {
+    /// Where it listens, by key.
+    pub fn addresses(&self) -> impl Iterator<Item = (&'static str, SocketAddr)> {
+        let all = [("console.listen", self.listen), ("console.http", self.http)];
+        all.into_iter().filter_map(|(key, address)| Some((key, address?)))
     }
 }
 

@@ -25,7 +25,7 @@ fn the_sample_has_no_fault_and_every_key() {
     assert_eq!(config.poll, ["shard-a", "shard-b"]);
     assert_eq!(config.commit_order(), CommitOrder::Ordered);
     assert!(!SAMPLE.contains("\ngid_pattern"), "a pattern turns off those of the known coordinators");
-    for key in keys::KEYS.iter().filter(|key| !key.path.starts_with("console.")) {
+    for key in keys::KEYS {
         let name = key.path.rsplit('.').next().unwrap();
         let shown = SAMPLE.lines().any(|line| {
             let line = line.trim_start_matches("# ");
@@ -89,7 +89,7 @@ fn every_fault_is_told_at_once() {
         [metrics]
         port = 9464
         [console]
-        listen = "127.0.0.1:5433"
+        listen = "0.0.0.0:5433"
         [tracing]
         format = "xml"
         filter = "untorn=loud"
@@ -101,7 +101,13 @@ fn every_fault_is_told_at_once() {
          log, leader, admin, metrics, console, tablet, tracing",
         "admin.insecure: must be true or false, not a string; write true or false without quotes",
         "metrics.port: is not a key that untorn knows; remove it, or write one of: listen, tls, access, insecure",
-        "console: the console is not part of this version; remove the section",
+        if cfg!(feature = "console") {
+            "console.listen: is reached beyond loopback without TLS and credentials; listen on 127.0.0.1, add \
+             [console.tls] and [[console.access]], or set console.insecure = true"
+        } else {
+            "console: this untorn was built without the feature `console`; build it with --features sql, use the image, \
+             or remove the section"
+        },
         "source.tablets[1].name: \"a\" is the name of source.tablets[0].name too; give each its own name",
         "source.gid_pattern: has no group named txn; write it as '^(?<txn>.+)$'",
         "source.clock_skew: \"soon\" is not a duration; write a number with ms, s, m, h or d: \"500ms\"",

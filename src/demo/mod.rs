@@ -10,6 +10,8 @@ pub mod args;
 pub mod auditor;
 pub mod bank;
 pub mod change;
+#[cfg(feature = "sql")]
+mod console;
 pub mod folder;
 pub mod history;
 #[cfg(test)]
@@ -40,6 +42,7 @@ use replica::Replica;
 use report::DemoReport;
 use screen::DemoView;
 use show::Show;
+use std::convert::Infallible;
 use std::io::{self, Write};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -151,8 +154,10 @@ async fn demo<R: Replica>(
     let report = async {
         let replica = start(plan).await.map_err(DemoError::Replica)?;
         let (admin, serve) = serve_admin(replica.inspect()).await?;
+        let (psql, console) = serve_console(replica.inspect()).await?;
         let report = tokio::select! {
-            report = watch_replica(args, &universe, &replica, admin) => report,
+            report = watch_replica(args, &universe, &replica, admin, psql) => report,
+            never = console => match never {},
             ended = serve => Err(DemoError::Admin(ended)),
         };
         replica.stop().await;
@@ -170,10 +175,7 @@ async fn serve_admin(
     inspect: Option<Arc<dyn Inspect>>,
 ) -> Result<(Option<String>, impl Future<Output = io::Error>), DemoError> {
     let listener = match &inspect {
-        Some(_) => match TcpListener::bind((Ipv4Addr::LOCALHOST, ADMIN_PORT)).await {
-            Ok(listener) => Some(listener),
-            Err(_) => Some(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?),
-        },
+        Some(_) => Some(listen(ADMIN_PORT).await?),
         None => None,
     };
     let address = listener.as_ref().map(TcpListener::local_addr).transpose()?;
@@ -189,6 +191,35 @@ async fn serve_admin(
     Ok((address.map(|address| format!("http://{address}")), serve))
 }
 
+/// The same for the console, with the command that connects to it.
+#[cfg(feature = "sql")]
+async fn serve_console(
+    inspect: Option<Arc<dyn Inspect>>,
+) -> io::Result<(Option<String>, impl Future<Output = Infallible>)> {
+    let (psql, serve) = match inspect {
+        Some(inspect) => Some(console::serve(inspect).await?).unzip(),
+        None => (None, None),
+    };
+    Ok((psql, async {
+        futures::future::OptionFuture::from(serve).await;
+        std::future::pending().await
+    }))
+}
+
+/// Without queries there is nothing to show at a console.
+#[cfg(not(feature = "sql"))]
+async fn serve_console(_: Option<Arc<dyn Inspect>>) -> io::Result<(Option<String>, impl Future<Output = Infallible>)> {
+    Ok((None, std::future::pending()))
+}
+
+/// On this port of loopback, or on any free one if that is taken.
+async fn listen(port: u16) -> io::Result<TcpListener> {
+    match TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await {
+        Ok(listener) => Ok(listener),
+        Err(_) => TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await,
+    }
+}
+
 fn running(inspect: Arc<dyn Inspect>) -> Health {
     let health = Health::default();
     health.running(Some(inspect));
@@ -201,6 +232,7 @@ async fn watch_replica(
     universe: &Universe,
     replica: &dyn Replica,
     admin: Option<String>,
+    psql: Option<String>,
 ) -> Result<DemoReport, DemoError> {
     let bank = Mutex::new(Bank::new(ACCOUNTS));
     let progress = DemoProgress::new()?;
@@ -211,6 +243,7 @@ async fn watch_replica(
         replica_tablets: args.replica_tablets.into(),
         gate: !args.without_gate,
         admin,
+        psql,
         ..DemoView::default()
     };
     let seconds = args.seconds.or((!show::is_interactive(args.format)).then_some(SECONDS));

@@ -34,6 +34,8 @@ pub struct DemoView {
     pub oldest: Option<Explanation>,
     /// Where `status`, `explain` and `scan` are answered.
     pub admin: Option<String>,
+    /// The command that connects to the console.
+    pub psql: Option<String>,
     /// What the demo is doing besides, if anything: coming up, or comparing at its end.
     pub notice: Option<&'static str>,
 }
@@ -166,6 +168,9 @@ impl DemoView {
 
     fn draw_foot(&self, frame: &mut Frame<'_>, area: Rect) {
         let mut keys = vec![" q".bold(), " quits".dim()];
+        if let Some(psql) = self.psql.as_deref().filter(|_| self.notice.is_none()) {
+            keys.extend([" · ".dim(), psql.bold()]);
+        }
         match (self.notice, &self.admin) {
             (Some(notice), _) => keys.extend([" · ".dim(), notice.yellow()]),
             (None, Some(admin)) => keys.push(format!(" · untorn status, explain, scan: {admin}").dim()),

@@ -50,6 +50,11 @@ impl Show {
         notice: watch::Receiver<Option<&'static str>>,
         stop: &watch::Sender<bool>,
     ) -> io::Result<()> {
+        match (&self, &view.psql) {
+            (Self::Lines, Some(psql)) => writeln!(io::stdout(), "{psql}")?,
+            (Self::LinesAside, Some(psql)) => writeln!(io::stderr(), "{psql}")?,
+            _ => {}
+        }
         let mut ticks = interval(if matches!(self, Self::Screen(_)) { DRAW_EVERY } else { LINE_EVERY });
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // The first tick is now, and there is nothing to say yet.

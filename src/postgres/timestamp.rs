@@ -109,7 +109,7 @@ pub fn offset_seconds(text: &str) -> Option<i64> {
 }
 
 /// From `.5` to 500,000; what is finer than that the server rounds.
-fn micros(fraction: &[u8]) -> Option<i64> {
+pub(crate) fn micros(fraction: &[u8]) -> Option<i64> {
     let Some((point, digits)) = fraction.split_first() else { return Some(0) };
     let missing = 6_usize.checked_sub(digits.len())?;
     (*point == b'.').then(|| number(digits))?.map(|number| number * 10_i64.pow(missing as u32))
@@ -130,29 +130,29 @@ fn number(digits: &[u8]) -> Option<i64> {
 }
 
 /// [`days`] of 2000-01-01.
-const DAYS_TO_2000: i64 = 730_425;
+pub(crate) const DAYS_TO_2000: i64 = 730_425;
 /// [`days`] of 1970-01-01.
 const DAYS_TO_1970: i64 = 719_468;
 
-fn era(text: &str) -> (&str, bool) {
+pub(crate) fn era(text: &str) -> (&str, bool) {
     text.strip_suffix(" BC").map_or((text, false), |text| (text, true))
 }
 
 /// Year (astronomical: 1 BC is 0), month, day.
-fn civil(date: &str, bc: bool) -> Option<(i64, i64, i64)> {
+pub(crate) fn civil(date: &str, bc: bool) -> Option<(i64, i64, i64)> {
     let mut parts = date.splitn(3, '-').map(|part| part.parse::<i32>().ok().map(i64::from));
     let (year, month, day) = (parts.next()??, parts.next()??, parts.next()??);
     Some((if bc { 1 - year } else { year }, month, day))
 }
 
 /// Seconds since midnight, and the fraction with its point as it stands.
-fn clock(time: &str) -> Option<(i64, &str)> {
+pub(crate) fn clock(time: &str) -> Option<(i64, &str)> {
     let (whole, fraction) = time.split_at(time.find('.').unwrap_or(time.len()));
     Some((sexagesimal(whole)?, fraction))
 }
 
 /// Seconds east of UTC of `+05:30`, `-08`, `+00:19:32`.
-fn zone(offset: &str) -> Option<i64> {
+pub(crate) fn zone(offset: &str) -> Option<i64> {
     let sign = if offset.starts_with('-') { -1 } else { 1 };
     Some(sign * sexagesimal(&offset[1..])?)
 }
@@ -171,7 +171,7 @@ fn iso_year(year: i64) -> String {
 }
 
 /// Days since 0000-03-01 in the proleptic Gregorian calendar. Years begin in March, so that a leap day is the last.
-fn days(year: i64, month: i64, day: i64) -> i64 {
+pub(crate) fn days(year: i64, month: i64, day: i64) -> i64 {
     let year = if month <= 2 { year - 1 } else { year };
     let (era, of_era) = (year.div_euclid(400), year.rem_euclid(400));
     let of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
@@ -179,7 +179,7 @@ fn days(year: i64, month: i64, day: i64) -> i64 {
 }
 
 /// The date that [`days`] counted.
-fn civil_of(days: i64) -> (i64, i64, i64) {
+pub(crate) fn civil_of(days: i64) -> (i64, i64, i64) {
     let (era, day) = (days.div_euclid(146_097), days.rem_euclid(146_097));
     let of_era = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
     let of_year = day - (365 * of_era + of_era / 4 - of_era / 100);

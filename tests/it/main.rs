@@ -10,6 +10,8 @@ mod check_folder;
 mod citus;
 mod cli;
 mod connections;
+#[cfg(feature = "console")]
+mod console;
 mod coordinator_golden;
 mod coordinator_markers;
 mod coordinator_props;

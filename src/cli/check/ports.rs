@@ -2,24 +2,25 @@
 
 use crate::cli::data_dir::Holder;
 use crate::cli::run;
-use crate::config::{Configuration, Faults, LeaderConfig, Listen};
+use crate::config::{Configuration, ConsoleConfig, Faults, LeaderConfig};
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use tokio::net::TcpSocket;
 
 /// What listens, by its key.
-fn listeners(config: &Configuration) -> Vec<(&'static str, &Listen)> {
+fn listeners(config: &Configuration) -> Vec<(&'static str, SocketAddr)> {
     match config {
         Configuration::Daemon(config) => {
-            let mut all = vec![("admin.listen", &config.admin), ("metrics.listen", &config.metrics)];
+            let mut all = vec![("admin.listen", config.admin.address), ("metrics.listen", config.metrics.address)];
             if let LeaderConfig::Here { listen: Some(listen), .. } = &config.leader {
-                all.push(("leader.listen", listen));
+                all.push(("leader.listen", listen.address));
             }
+            all.extend(config.console.iter().flat_map(ConsoleConfig::addresses));
             all
         }
         Configuration::TabletServer(config) => {
-            let metrics = config.metrics.iter().map(|listen| ("metrics.listen", listen));
-            [("tablet.listen", &config.listen)].into_iter().chain(metrics).collect()
+            let metrics = config.metrics.iter().map(|listen| ("metrics.listen", listen.address));
+            [("tablet.listen", config.listen.address)].into_iter().chain(metrics).collect()
         }
     }
 }
@@ -29,17 +30,17 @@ fn listeners(config: &Configuration) -> Vec<(&'static str, &Listen)> {
 pub(super) fn look(config: &Configuration, holder: Option<&Holder>, faults: &mut Faults) -> bool {
     let all = listeners(config);
     let mut is_known = false;
-    for (i, (key, listen)) in all.iter().enumerate() {
-        let is_same = |(_, other): &&(&str, &Listen)| other.address == listen.address && other.address.port() != 0;
+    for (i, &(key, listen)) in all.iter().enumerate() {
+        let is_same = |(_, other): &&(&str, SocketAddr)| *other == listen && other.port() != 0;
         if let Some((other, _)) = all[..i].iter().find(is_same) {
             faults.push(key, format!("{listen} is {other}'s address, too"), "give each a port of its own");
             continue;
         }
-        match bind(listen.address) {
+        match bind(listen) {
             Ok(()) => {}
             Err(error)
                 if error.kind() == ErrorKind::AddrInUse
-                    && holder.is_some_and(|holder| holder.listens(listen.address.port())) =>
+                    && holder.is_some_and(|holder| holder.listens(listen.port())) =>
             {
                 is_known = true;
             }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-const LOOPBACK_ONLY: &str = "is reached beyond loopback without TLS and credentials";
+pub(super) const LOOPBACK_ONLY: &str = "is reached beyond loopback without TLS and credentials";
 
 impl Build<'_> {
     /// The entries of an array with two names ([`crate::config::keys::ENTRIES`]), and its key as the file has it.
@@ -122,10 +122,14 @@ impl Build<'_> {
         if text.is_empty() {
             return fallback;
         }
-        value::listen(&text).unwrap_or_else(|| {
+        self.address(&key, &text).unwrap_or(fallback)
+    }
+
+    pub(super) fn address(&mut self, key: &str, text: &str) -> Option<SocketAddr> {
+        value::listen(text).or_else(|| {
             let what = format!("{text:?} is not an address to listen on");
-            self.faults.push(&key, what, "write an IP address and a port: \"127.0.0.1:7200\", \"[::1]:7200\"");
-            fallback
+            self.faults.push(key, what, "write an IP address and a port: \"127.0.0.1:7200\", \"[::1]:7200\"");
+            None
         })
     }
 

@@ -393,7 +393,7 @@ fn initdb(data: &Path) {
 }
 
 /// A program of PostgreSQL 15.
-fn program(name: &str) -> PathBuf {
+pub fn program(name: &str) -> PathBuf {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let debian = PathBuf::from("/usr/lib/postgresql/15/bin");
     let found = std::iter::once(debian).chain(std::env::split_paths(&path)).map(|folder| folder.join(name));

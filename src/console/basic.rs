@@ -1,0 +1,87 @@
+//! The engine of a build without `sql`: constants, which pools and probes ask for, and whole views.
+
+use super::engine::{Access, Answer, Context, Description, Engine, Field, Prepared, View};
+use super::error::{Result, SqlError};
+use super::settings::SERVER_VERSION;
+use super::statement::lexer::Class;
+use super::statement::parser::Parser;
+use super::values::types::{Type, field};
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::stream::{self, StreamExt};
+use std::sync::Arc;
+
+pub struct BasicEngine;
+
+struct Basic {
+    description: Description,
+    source: Source,
+}
+
+enum Source {
+    Constants(Vec<String>),
+    View(Arc<dyn View>),
+}
+
+#[async_trait]
+impl Engine for BasicEngine {
+    /// What it cannot read may be SQL all the same.
+    fn check_syntax(&self, _: &str) -> Result {
+        Ok(())
+    }
+
+    async fn prepare(&self, statement: &str, _: &[u32], context: &Arc<dyn Context>) -> Result<Arc<dyn Prepared>> {
+        let (fields, source) = select(statement, &**context).map_err(|_| {
+            SqlError::new("0A000", "this untorn was built without the feature `sql`, which this statement needs")
+                .with_hint("Use SHOW or SUBSCRIBE, or build with --features sql. The image has it.")
+        })?;
+        let description = Description { access: Access::Constant, parameters: Vec::new(), fields: Some(fields) };
+        Ok(Arc::new(Basic { description, source }))
+    }
+}
+
+fn select(statement: &str, context: &dyn Context) -> Result<(Vec<Field>, Source)> {
+    let mut parser = Parser::new(statement, 0)?;
+    parser.expect("select")?;
+    let selected = if parser.eat("* from untorn .") {
+        let name = parser.name()?;
+        let view = context.views().into_iter().find(|view| view.name() == name).ok_or_else(|| parser.unexpected())?;
+        (view.fields(), Source::View(view))
+    } else {
+        let (fields, values) = parser.list(|parser| constant(parser, context))?.into_iter().unzip();
+        (fields, Source::Constants(values))
+    };
+    parser.end().map(|()| selected)
+}
+
+fn constant(parser: &mut Parser<'_>, context: &dyn Context) -> Result<(Field, String)> {
+    parser.eat("pg_catalog .");
+    let (name, of, value) = match parser.eat_any(&["version ( )", "current_database ( )", "current_user"]) {
+        Some("version ( )") => ("version", Type::TEXT, format!("PostgreSQL {SERVER_VERSION}")),
+        Some("current_database ( )") => ("current_database", Type::NAME, context.database_name()),
+        Some(name) => (name, Type::NAME, context.user()),
+        None => match parser.take(&[Class::Text]) {
+            Ok(text) => ("?column?", Type::TEXT, text),
+            Err(error) => {
+                ("?column?", Type::INT4, parser.take(&[Class::Number])?.parse::<i32>().or(Err(error))?.to_string())
+            }
+        },
+    };
+    let name = if parser.eat("as") { parser.name()? } else { name.into() };
+    Ok((field(&name, &of), value))
+}
+
+#[async_trait]
+impl Prepared for Basic {
+    fn description(&self) -> &Description {
+        &self.description
+    }
+
+    async fn execute(&self, _: &[Option<Bytes>], _: &Arc<dyn Context>) -> Result<Answer> {
+        let rows = match &self.source {
+            Source::Constants(values) => vec![values.iter().map(|value| Some(value.clone().into())).collect()],
+            Source::View(view) => view.rows().await?,
+        };
+        Ok(Answer { rows: stream::iter([Ok(rows)]).boxed(), tag: None, notices: Vec::new() })
+    }
+}

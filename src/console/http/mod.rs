@@ -1,0 +1,47 @@
+//! `POST /sql` and the WebSocket at `/ws`.
+
+mod admit;
+mod json;
+mod post;
+pub mod request;
+mod socket;
+
+use super::Console;
+use crate::limits::{CONSOLE_LOGIN, CONSOLE_MESSAGE_BYTES_MAX, GRPC_HEADER_BYTES_MAX};
+use admit::Caller;
+use axum::Router;
+use axum::extract::DefaultBodyLimit;
+use axum::routing::{get, post};
+use hyper::server::conn::http1;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use tokio::net::TcpStream;
+use tokio::sync::mpsc;
+
+pub(super) async fn serve(console: Arc<Console>, tcp: TcpStream, address: SocketAddr) {
+    let is_loopback = tcp.local_addr().is_ok_and(|local| local.ip().to_canonical().is_loopback());
+    let door = &console.door;
+    let arrival =
+        if door.has_tls() { door.secure(tcp, address, "http/1.1").await } else { Some(door.plain(tcp, address)) };
+    let Some((connection, peer)) = arrival else { return };
+    let (alive, mut all_gone) = mpsc::channel(1);
+    let stopping = console.stopping.clone();
+    let routes = Router::new()
+        .route("/sql", post(post::sql))
+        .route("/ws", get(socket::upgrade))
+        .layer(DefaultBodyLimit::max(CONSOLE_MESSAGE_BYTES_MAX))
+        .with_state(Caller { console, peer, is_loopback, _alive: alive });
+    let mut http = http1::Builder::new();
+    http.timer(TokioTimer::new()).header_read_timeout(CONSOLE_LOGIN).max_buf_size(4 * GRPC_HEADER_BYTES_MAX as usize);
+    let mut served =
+        Box::pin(http.serve_connection(TokioIo::new(connection), TowerToHyperService::new(routes)).with_upgrades());
+    if stopping.run_until_cancelled(served.as_mut()).await.is_none() {
+        served.as_mut().graceful_shutdown();
+        let _ = served.as_mut().await;
+    }
+    drop(served);
+    // A WebSocket, or a commit whose client has left, goes on in a task of its own, and counts as this connection.
+    all_gone.recv().await;
+}

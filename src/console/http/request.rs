@@ -1,0 +1,90 @@
+//! What a client asks in JSON.
+
+use crate::console::database::Values;
+use crate::console::error::{Result, SqlError};
+use crate::console::session::{Client, Session};
+use crate::console::values::utf8;
+use serde::Deserialize;
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+#[derive(Deserialize, Default, Debug)]
+#[serde(deny_unknown_fields, default)]
+pub struct Request {
+    /// Statements with semicolons between them; one, where there are `params`.
+    query: Option<String>,
+    params: Option<Vec<Value>>,
+    queries: Option<Vec<Query>>,
+    /// Of a WebSocket's first message.
+    pub user: Option<String>,
+    pub password: Option<String>,
+    options: BTreeMap<String, Value>,
+    /// A WebSocket's running statement is to end.
+    pub cancel: bool,
+}
+
+#[derive(Deserialize, Debug)]
+#[serde(deny_unknown_fields)]
+struct Query {
+    query: String,
+    #[serde(default)]
+    params: Vec<Value>,
+}
+
+impl Request {
+    /// # Errors
+    /// It is not JSON of this shape.
+    pub fn read(bytes: &[u8]) -> Result<Self> {
+        let request: Self = serde_json::from_slice(bytes).map_err(malformed)?;
+        if request.query.is_some() && request.queries.is_some() {
+            return Err(malformed("there are both query and queries"));
+        }
+        let texts = request.query.iter().chain(request.queries.iter().flatten().map(|query| &query.query));
+        texts.into_iter().try_for_each(|text| utf8(text.as_bytes()).map(drop))?;
+        Ok(request)
+    }
+
+    pub(super) const fn has_statements(&self) -> bool {
+        self.query.is_some() || self.queries.is_some()
+    }
+
+    pub(super) fn has_greeting(&self) -> bool {
+        self.user.is_some() || self.password.is_some() || !self.options.is_empty()
+    }
+
+    pub(super) fn settings(&self) -> Vec<(String, String)> {
+        self.options.iter().map(|(name, value)| (name.clone(), text(value))).collect()
+    }
+
+    /// Runs its statements up to the first error. Without `BEGIN` they are one transaction.
+    pub(super) async fn run(self, session: &mut Session, client: &mut dyn Client) {
+        let queries = match (self.query, self.params) {
+            (Some(query), None) => return session.query(&query, client).await,
+            (Some(query), Some(params)) => vec![Query { query, params }],
+            (None, _) => self.queries.unwrap_or_default(),
+        };
+        for Query { query, params } in queries {
+            let parameters: Values =
+                params.iter().map(|value| (!value.is_null()).then(|| text(value).into())).collect();
+            let mut done = session.run_with(&query, parameters, client).await;
+            if done.is_ok() && client.is_full() {
+                done = client.flush().await;
+            }
+            if let Err(error) = done {
+                return session.fail(&error, client);
+            }
+            tokio::task::consume_budget().await;
+        }
+        session.sync(client).await;
+    }
+}
+
+/// A string as it is, everything else as JSON.
+fn text(value: &Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+}
+
+pub(super) fn malformed(why: impl std::fmt::Display) -> SqlError {
+    SqlError::new("08P01", format!("invalid request: {why}"))
+        .with_hint(r#"Send {"query": "…"} or {"queries": [{"query": "…", "params": […]}]}."#)
+}

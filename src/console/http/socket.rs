@@ -1,0 +1,180 @@
+//! `/ws`: a session that lives as long as its WebSocket.
+
+use super::admit::{self, Caller, Credentials};
+use super::json::{self, Columns};
+use super::request::{Request, malformed};
+use crate::console::error::{Result, SqlError};
+use crate::console::session::{Cancel, Client, Protocol, Reply, Session};
+use crate::limits::{
+    CONSOLE_BUFFER_BYTES, CONSOLE_IDLE_BUFFER_BYTES, CONSOLE_LOGIN, CONSOLE_MESSAGE_BYTES_MAX, CONSOLE_STALL,
+};
+use async_trait::async_trait;
+use axum::extract::State;
+use axum::extract::ws::{Message, WebSocket, WebSocketUpgrade};
+use axum::http::HeaderMap;
+use axum::response::Response;
+use futures::stream::{SplitSink, SplitStream};
+use futures::{SinkExt, StreamExt};
+use serde_json::{Value, json};
+use std::convert::Infallible;
+use std::fmt::Display;
+use tokio::time::timeout;
+
+pub async fn upgrade(State(caller): State<Caller>, headers: HeaderMap, upgrade: WebSocketUpgrade) -> Response {
+    if let Err(error) = caller.refuse_other_sites(&headers) {
+        return admit::refusal(&error);
+    }
+    let credentials = admit::credentials(&headers);
+    let upgrade = upgrade.max_message_size(CONSOLE_MESSAGE_BYTES_MAX).max_frame_size(CONSOLE_MESSAGE_BYTES_MAX);
+    upgrade.read_buffer_size(CONSOLE_IDLE_BUFFER_BYTES).on_upgrade(async move |socket| {
+        let (sink, stream) = socket.split();
+        let mut output = Output { sink, messages: Vec::new(), bytes: 0, columns: Columns::default(), is_broken: false };
+        if let Err(error) = converse(&caller, credentials, Input { stream, early: None }, &mut output).await {
+            output.push(Reply::Error(&error));
+        }
+        if output.flush().await.is_ok() {
+            let _ = timeout(CONSOLE_STALL, output.sink.close()).await;
+        }
+    })
+}
+
+/// An error is why the socket is closed.
+async fn converse(caller: &Caller, credentials: Option<Credentials>, mut input: Input, output: &mut Output) -> Result {
+    let first = timeout(CONSOLE_LOGIN, input.next()).await.map_err(|_| malformed("no first message has come"))?;
+    let Some(first) = first.transpose()? else { return Ok(()) };
+    let credentials = first.user.clone().map(|user| (user, first.password.clone().unwrap_or_default())).or(credentials);
+    let (mut session, warnings) = Session::open(&caller.console, caller.log_in(credentials).await?, &first.settings())?;
+    warnings.into_iter().next().map_or(Ok(()), Err)?;
+    session.report_settings(output);
+    let (cancel, mut request) = (session.canceller(), Ok(first));
+    loop {
+        match request {
+            Ok(request) => tokio::select! {
+                biased;
+                () = Box::pin(request.run(&mut session, output)) => {}
+                never = input.watch(&cancel) => match never {},
+            },
+            Err(error) => session.fail(&error, output),
+        }
+        session.ready(output);
+        output.flush().await?;
+        request = tokio::select! {
+            biased;
+            why = session.expiry() => return Err(why),
+            next = input.next_statements() => match next {
+                Some(request) => request,
+                None => return Ok(()),
+            },
+        };
+        cancel.forget();
+    }
+}
+
+struct Input {
+    stream: SplitStream<WebSocket>,
+    /// One that came while another ran. Those behind it wait at the kernel.
+    early: Option<Result<Request>>,
+}
+
+impl Input {
+    /// `None` where the client has left.
+    async fn next(&mut self) -> Option<Result<Request>> {
+        if self.early.is_some() {
+            return self.early.take();
+        }
+        loop {
+            return Some(match self.stream.next().await? {
+                Ok(Message::Text(text)) => Request::read(text.as_bytes()),
+                Ok(Message::Binary(bytes)) => Request::read(&bytes),
+                Ok(Message::Ping(_) | Message::Pong(_)) => continue,
+                Ok(Message::Close(_)) => return None,
+                Err(error) => Err(malformed(error)),
+            });
+        }
+    }
+
+    async fn next_statements(&mut self) -> Option<Result<Request>> {
+        loop {
+            return Some(match self.next().await? {
+                // Its statement has ended by itself.
+                Ok(request) if request.cancel => continue,
+                Ok(request) if request.has_greeting() => {
+                    Err(malformed("only the first message has user, password and options"))
+                }
+                Ok(request) if !request.has_statements() => Err(malformed("there is no query")),
+                request => request,
+            });
+        }
+    }
+
+    /// Listens while a request runs.
+    async fn watch(&mut self, cancel: &Cancel) -> Infallible {
+        while self.early.is_none() {
+            match self.next().await {
+                Some(Ok(request)) if request.cancel => cancel.ask(),
+                Some(request) => self.early = Some(request),
+                None => return cancel.abandon().await,
+            }
+        }
+        std::future::pending().await
+    }
+}
+
+struct Output {
+    sink: SplitSink<WebSocket, Message>,
+    messages: Vec<String>,
+    bytes: usize,
+    columns: Columns,
+    is_broken: bool,
+}
+
+impl Output {
+    fn put(&mut self, kind: &str, payload: impl Display) {
+        let message = format!("{{\"type\":\"{kind}\",\"payload\":{payload}}}");
+        self.bytes += message.len();
+        self.messages.push(message);
+    }
+}
+
+#[async_trait]
+impl Client for Output {
+    fn protocol(&self) -> Protocol {
+        Protocol::WebSocket
+    }
+
+    fn push(&mut self, reply: Reply<'_>) {
+        match reply {
+            Reply::Starting { has_rows, is_streaming } => {
+                self.put("CommandStarting", json!({ "has_rows": has_rows, "is_streaming": is_streaming }));
+            }
+            Reply::Fields(fields, _) => {
+                let (columns, description) = Columns::of(fields);
+                self.columns = columns;
+                self.put("Rows", description);
+            }
+            Reply::Row(values) => {
+                let mut row = String::new();
+                self.columns.row(values, &mut row);
+                self.put("Row", row);
+            }
+            Reply::Complete(tag) => self.put("CommandComplete", Value::from(tag)),
+            Reply::Notice(severity, notice) => self.put("Notice", json::notice(severity, notice)),
+            Reply::Error(error) => self.put("Error", json::error(error)),
+            Reply::Setting(name, value) => self.put("ParameterStatus", json!({ "name": name, "value": value })),
+            Reply::Ready(letter) => self.put("ReadyForQuery", json!(char::from(letter))),
+            Reply::CopyBegins { .. } | Reply::CopyData(_) | Reply::CopyEnds | Reply::Suspended | Reply::Empty => {}
+        }
+    }
+
+    fn is_full(&self) -> bool {
+        self.bytes >= CONSOLE_BUFFER_BYTES
+    }
+
+    async fn flush(&mut self) -> Result {
+        self.bytes = 0;
+        let mut messages = futures::stream::iter(std::mem::take(&mut self.messages)).map(Message::text).map(Ok);
+        self.is_broken =
+            self.is_broken || !matches!(timeout(CONSOLE_STALL, self.sink.send_all(&mut messages)).await, Ok(Ok(())));
+        if self.is_broken { Err(SqlError::new("08006", "the client is gone, or takes no answers")) } else { Ok(()) }
+    }
+}

@@ -1,0 +1,136 @@
+//! What a session shares with its statements: who it is, its settings, its transaction.
+
+use crate::access::{Peer, Role};
+use crate::console::Console;
+use crate::console::database::{Database, Transaction};
+use crate::console::engine::{Context, View};
+use crate::console::error::{Result, SqlError};
+use crate::console::settings::Settings;
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Who has come in.
+#[derive(Clone, Debug)]
+pub struct Login {
+    pub peer: Peer,
+    pub user: String,
+    pub database: String,
+}
+
+pub(super) struct Shared {
+    pub console: Arc<Console>,
+    pub login: Login,
+    pub pid: i32,
+    settings: Mutex<Settings>,
+    transaction: Mutex<Option<Arc<dyn Transaction>>>,
+    began_micros: AtomicU64,
+}
+
+impl Shared {
+    pub fn new(console: Arc<Console>, login: Login, pid: i32) -> Self {
+        let settings = Settings::new(&login.user, login.peer.role == Some(Role::Admin));
+        Self { console, login, pid, settings: settings.into(), transaction: None.into(), began_micros: 0.into() }
+    }
+
+    pub fn lock_settings(&self) -> MutexGuard<'_, Settings> {
+        self.settings.lock()
+    }
+
+    pub fn open(&self) {
+        self.began_micros.store(crate::console::now_micros(), Ordering::Relaxed);
+    }
+
+    /// Dropping it rolls it back.
+    pub fn take_transaction(&self) -> Option<Arc<dyn Transaction>> {
+        self.transaction.lock().take()
+    }
+
+    /// Sets a setting, unless the transaction has relied on it.
+    pub fn assign(&self, name: &str, value: Option<&str>, is_local: bool, has_queried: bool) -> Result {
+        let has_read = self.transaction.lock().is_some();
+        let mut settings = self.settings.lock();
+        let (name, value) = settings.checked(name, value)?;
+        let too_late = match (&*name, &*value) {
+            _ if settings.get(&name) == value => None,
+            ("read_point", _) if has_read => {
+                Some(("25001", "read_point must be set before a transaction reads a table"))
+            }
+            _ if !has_queried => None,
+            ("transaction_read_only", "off") => {
+                Some(("25000", "transaction read-write mode must be set before any query"))
+            }
+            ("transaction_isolation", _) => {
+                Some(("25001", "SET TRANSACTION ISOLATION LEVEL must be called before any query"))
+            }
+            _ => None,
+        };
+        if let Some((code, message)) = too_late {
+            return Err(SqlError::new(code, message).with_hint("End the transaction first."));
+        }
+        settings.put((name, value), is_local);
+        Ok(())
+    }
+
+    pub fn needs(&self, needed: Role, what: &str) -> Result {
+        let role = self.login.peer.role;
+        if role >= Some(needed) {
+            return Ok(());
+        }
+        let (user, has) = (&self.login.user, role.map_or("no role", Role::word));
+        let message = format!("permission denied: {user} has {has} here, and {what} needs {}", needed.word());
+        Err(SqlError::new("42501", message).with_hint("Grant it in [[console.access]]."))
+    }
+}
+
+impl Context for Shared {
+    fn user(&self) -> String {
+        self.login.user.clone()
+    }
+
+    fn database_name(&self) -> String {
+        self.login.database.clone()
+    }
+
+    fn backend_pid(&self) -> i32 {
+        self.pid
+    }
+
+    fn setting(&self, name: &str) -> Option<String> {
+        self.settings.lock().find(name).map(|(_, value)| value.to_owned())
+    }
+
+    fn settings(&self) -> Vec<(String, String)> {
+        self.settings.lock().all()
+    }
+
+    fn set(&self, name: &str, value: &str, is_local: bool) -> Result {
+        self.assign(name, Some(value), is_local, true)
+    }
+
+    fn began_micros(&self) -> u64 {
+        self.began_micros.load(Ordering::Relaxed)
+    }
+
+    fn views(&self) -> Vec<Arc<dyn View>> {
+        self.console.views.clone()
+    }
+
+    fn database(&self) -> Result<Arc<dyn Database>> {
+        self.console.daemon.database()
+    }
+
+    fn may_read(&self) -> Result {
+        self.needs(Role::Operator, "reading rows")
+    }
+
+    fn transaction(&self) -> Result<Arc<dyn Transaction>> {
+        self.may_read()?;
+        let mut transaction = self.transaction.lock();
+        if let Some(begun) = &*transaction {
+            return Ok(Arc::clone(begun));
+        }
+        let at = self.settings.lock().get("read_point").parse().map_err(|what: String| SqlError::new("22023", what))?;
+        Ok(Arc::clone(transaction.insert(self.database()?.begin(at)?)))
+    }
+}

@@ -1,0 +1,80 @@
+//! `DECLARE`, `FETCH` and `COPY`.
+
+use super::machine::Status;
+use super::plan::Plan;
+use super::portal::{Portal, Progress};
+use super::rows::{Patience, Sink, Wanted};
+use super::{Client, Protocol, Reply, Session};
+use crate::console::database::Values;
+use crate::console::error::{Result, SqlError};
+use crate::console::statement::{CopyFormat, Fetch};
+use crate::console::values::{Formats, copy};
+use std::sync::Arc;
+use tokio::time::Instant;
+
+impl Session {
+    pub(super) async fn declare(
+        &mut self,
+        name: &str,
+        inner: &Arc<Plan>,
+        parameters: &Values,
+        client: &mut dyn Client,
+    ) -> Result<String> {
+        if self.state.status == Status::Started {
+            return Err(SqlError::new("25P01", "DECLARE CURSOR can only be used in transaction blocks")
+                .with_hint("BEGIN first."));
+        }
+        let progress = Progress::Open(self.open_rows(inner, parameters, client).await?);
+        let cursor =
+            Portal { plan: Arc::clone(inner), parameters: Values::new(), formats: Formats::default(), progress };
+        self.keep_portal(name, cursor).map(|()| "DECLARE CURSOR".into())
+    }
+
+    pub(super) async fn fetch(
+        &mut self,
+        fetch: &Fetch,
+        formats: &Formats,
+        describes: bool,
+        client: &mut dyn Client,
+    ) -> Result<String> {
+        let mut cursor = self.take_portal(&fetch.cursor, "cursor")?;
+        if let (Progress::Bound, Some(_)) = (&cursor.progress, &cursor.plan.fields) {
+            self.permit(&cursor.plan)?;
+            self.apply(self.event_of(cursor.plan.kind), client)?;
+            cursor.progress = Progress::Open(self.open_rows(&cursor.plan, &cursor.parameters, client).await?);
+        }
+        let (Progress::Open(rows), Some(fields)) = (&mut cursor.progress, &cursor.plan.fields) else {
+            return Err(SqlError::new("55000", format!("portal \"{}\" has no rows to fetch", fetch.cursor)));
+        };
+        let presenter = self.presenter(fields, formats)?;
+        if describes && !fetch.is_move {
+            client.push(Reply::Fields(fields, formats));
+        }
+        let (sink, tag) = if fetch.is_move { (Sink::Nowhere, "MOVE") } else { (Sink::Rows(&presenter), "FETCH") };
+        let patience = fetch.timeout.map_or(Patience::ForAny, |timeout| Patience::Until(Instant::now() + timeout));
+        let sent = rows.send(Wanted { count: fetch.count, patience }, &sink, &self.watch, client).await?;
+        self.portals.insert(fetch.cursor.clone(), cursor);
+        Ok(format!("{tag} {sent}"))
+    }
+
+    pub(super) async fn copy(
+        &mut self,
+        format: &CopyFormat,
+        inner: &Plan,
+        parameters: &Values,
+        client: &mut dyn Client,
+    ) -> Result<String> {
+        if client.protocol() != Protocol::Postgres {
+            return Err(SqlError::new("0A000", "COPY is unsupported via this API").with_hint("Send its query alone."));
+        }
+        let (fields, is_binary) = (inner.fields.as_deref().unwrap_or_default(), *format == CopyFormat::Binary);
+        let presenter = self.presenter(fields, &Formats(vec![is_binary]))?;
+        let mut rows = self.open_rows(inner, parameters, client).await?;
+        client.push(Reply::CopyBegins { columns: fields.len(), is_binary });
+        copy::head(format, fields).into_iter().for_each(|head| client.push(Reply::CopyData(head)));
+        let sent = rows.send(Wanted::ALL, &Sink::Copy(&presenter, format), &self.watch, client).await?;
+        copy::foot(format).into_iter().for_each(|foot| client.push(Reply::CopyData(foot)));
+        client.push(Reply::CopyEnds);
+        Ok(format!("COPY {sent}"))
+    }
+}

@@ -1,0 +1,78 @@
+//! Which statements may share a transaction.
+
+use super::Refusal;
+
+/// What a transaction has done so far.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub enum Operation {
+    #[default]
+    None,
+    Peeks,
+    Subscribe,
+    Writes,
+    /// It holds one statement, which runs at `COMMIT`.
+    SingleStatement,
+}
+
+/// What a statement does to its transaction.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Kind {
+    /// It uses or drops a cursor or a prepared statement. Drivers send these unasked.
+    Handle,
+    /// `SET`, `RESET`, `SHOW` of a setting.
+    Setting,
+    /// A query that does not need the transaction's moment.
+    Constant,
+    Read,
+    Subscribe,
+    Write,
+    /// It cannot be rolled back, and its tag is known without running it.
+    Single,
+    /// It runs in no transaction block.
+    Alone,
+}
+
+/// The setting `transaction_rule`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Rule {
+    /// Reads and writes mix, as in PostgreSQL.
+    Mixed,
+    /// A transaction reads or writes.
+    Strict,
+}
+
+type Merged = Result<Operation, Refusal>;
+
+const NONE: Merged = Ok(Operation::None);
+const PEEKS: Merged = Ok(Operation::Peeks);
+const SUBSCRIBE: Merged = Ok(Operation::Subscribe);
+const WRITES: Merged = Ok(Operation::Writes);
+const SINGLE: Merged = Ok(Operation::SingleStatement);
+const NO_SECOND: Merged = Err(Refusal::SingleStatement);
+const NO_OTHER: Merged = Err(Refusal::SubscribeOnly);
+const TOO_LATE: Merged = Err(Refusal::SubscribeAfterRead);
+const NO_BLOCK: Merged = Err(Refusal::InBlock);
+
+/// A row for each [`Operation`], a column for each [`Kind`].
+#[rustfmt::skip]
+const MIXED: [[Merged; 8]; 5] = [
+    // Handle   Setting    Constant   Read       Subscribe  Write      Single     Alone
+    [NONE,      NONE,      NONE,      PEEKS,     SUBSCRIBE, WRITES,    SINGLE,    NO_BLOCK],
+    [PEEKS,     PEEKS,     PEEKS,     PEEKS,     TOO_LATE,  WRITES,    NO_SECOND, NO_BLOCK],
+    [SUBSCRIBE, SUBSCRIBE, NO_OTHER,  NO_OTHER,  NO_OTHER,  NO_OTHER,  NO_SECOND, NO_BLOCK],
+    [WRITES,    WRITES,    WRITES,    WRITES,    NO_OTHER,  WRITES,    NO_SECOND, NO_BLOCK],
+    [SINGLE,    NO_SECOND, NO_SECOND, NO_SECOND, NO_SECOND, NO_SECOND, NO_SECOND, NO_BLOCK],
+];
+
+/// Where [`Rule::Strict`] differs.
+const STRICT: [(Operation, Kind, Refusal); 2] = [
+    (Operation::Peeks, Kind::Write, Refusal::WriteAfterRead),
+    (Operation::Writes, Kind::Read, Refusal::ReadAfterWrite),
+];
+
+pub(super) fn merge(rule: Rule, operation: Operation, kind: Kind) -> Merged {
+    match STRICT.iter().find(|(of, by, _)| rule == Rule::Strict && (*of, *by) == (operation, kind)) {
+        Some((.., refusal)) => Err(*refusal),
+        None => MIXED[operation as usize][kind as usize],
+    }
+}

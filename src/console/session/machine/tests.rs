@@ -1,0 +1,166 @@
+//! Every event in every state that can be reached.
+
+use super::{Effect, Event, Kind, Operation, Refusal, Rule, State, Status, Step, step};
+use std::collections::BTreeSet;
+
+const KINDS: [Kind; 8] =
+    [Kind::Handle, Kind::Setting, Kind::Constant, Kind::Read, Kind::Subscribe, Kind::Write, Kind::Single, Kind::Alone];
+
+fn events(rule: Rule) -> Vec<Event> {
+    let mut events = vec![Event::Begin, Event::Commit, Event::Rollback, Event::Error, Event::End];
+    for flag in [false, true] {
+        events.extend([Event::Start { is_alone: flag }, Event::Prepare { is_query: flag }]);
+        events.extend(KINDS.map(|kind| Event::Statement { kind, rule, is_read_only: flag }));
+    }
+    events
+}
+
+/// What a handler has done since its transaction began, kept apart from the machine's own account.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+struct Done {
+    is_open: bool,
+    read: bool,
+    wrote: bool,
+    subscribed: bool,
+    recorded: bool,
+}
+
+impl Done {
+    fn after(self, event: Event, effect: Effect) -> Self {
+        match (effect, event) {
+            (Effect::Open, _) => Self { is_open: true, ..Self::default() },
+            (Effect::Commit | Effect::RollBack | Effect::RunRecorded, _) => Self::default(),
+            (Effect::Record, _) => Self { recorded: true, ..self },
+            (Effect::Run, Event::Statement { kind: Kind::Read, .. }) => Self { read: true, ..self },
+            (Effect::Run, Event::Statement { kind: Kind::Write, .. }) => Self { wrote: true, ..self },
+            (Effect::Run, Event::Statement { kind: Kind::Subscribe, .. }) => Self { subscribed: true, ..self },
+            _ => self,
+        }
+    }
+}
+
+/// Calls `check` for every step, and answers the states.
+fn explore(rule: Rule, check: impl Fn(State, Done, Event, Step)) -> BTreeSet<State> {
+    let mut open = vec![(State::default(), Done::default())];
+    let mut seen: BTreeSet<_> = open.iter().copied().collect();
+    while let Some((state, done)) = open.pop() {
+        for event in events(rule) {
+            let step = step(state, event);
+            check(state, done, event, step);
+            let next = (step.state, done.after(event, step.effect));
+            if seen.insert(next) {
+                open.push(next);
+            }
+        }
+    }
+    seen.into_iter().map(|(state, _)| state).collect()
+}
+
+fn always(check: impl Fn(State, Done, Event, Step) -> bool) {
+    for rule in [Rule::Mixed, Rule::Strict] {
+        explore(rule, |state, done, event, step| {
+            assert!(check(state, done, event, step), "{state:?} after {done:?}, {event:?}: {step:?}");
+        });
+    }
+}
+
+#[test]
+fn all_five_states_and_operations_are_reached() {
+    let states = explore(Rule::Strict, |_, _, _, _| ());
+    assert_eq!(states.iter().map(|state| state.status).collect::<BTreeSet<_>>().len(), 5);
+    assert_eq!(states.iter().map(|state| state.operation).collect::<BTreeSet<_>>().len(), 5);
+}
+
+#[test]
+fn a_transaction_is_opened_once_and_statements_run_only_in_one() {
+    always(|state, done, _, _| done.is_open != matches!(state.status, Status::Default | Status::Failed));
+    always(|_, done, _, step| match step.effect {
+        Effect::Open => !done.is_open,
+        Effect::Run | Effect::RunAndEnd | Effect::Record | Effect::Commit | Effect::RunRecorded => done.is_open,
+        Effect::Nothing | Effect::RollBack | Effect::Refuse(_) => true,
+    });
+    always(|_, _, _, step| step.state.status != Status::Default || step.state == State::default());
+}
+
+#[test]
+fn only_begin_enters_an_explicit_transaction_and_only_its_end_leaves_it() {
+    let is_explicit = |state: State| matches!(state.status, Status::InTransaction | Status::Failed);
+    always(|state, _, event, step| match (is_explicit(state), is_explicit(step.state)) {
+        (false, true) => event == Event::Begin && step.state.operation == state.operation,
+        (true, false) => matches!(event, Event::Commit | Event::Rollback),
+        _ => true,
+    });
+    always(|_, _, event, step| !matches!(event, Event::Commit | Event::Rollback) || step.state == State::default());
+    always(|_, _, event, step| event != Event::End || is_explicit(step.state) || step.state == State::default());
+    always(|state, _, _, _| (state.readiness() == b'I') != is_explicit(state));
+}
+
+#[test]
+fn an_error_rolls_back_and_fails_only_an_explicit_transaction() {
+    always(|_, done, event, step| event != Event::Error || !done.is_open || step.effect == Effect::RollBack);
+    always(|state, _, event, step| {
+        let fails = state.status != Status::Failed && step.state.status == Status::Failed;
+        fails == (state.status == Status::InTransaction && event == Event::Error)
+    });
+    always(|state, _, _, step| {
+        state.status != Status::Failed
+            || matches!(step.effect, Effect::Nothing | Effect::RollBack | Effect::Refuse(Refusal::Aborted))
+    });
+    always(|state, _, _, step| !matches!(step.effect, Effect::Refuse(_)) || step.state == state);
+}
+
+#[test]
+fn a_recorded_statement_is_alone_and_runs_exactly_at_commit() {
+    always(|state, done, _, step| {
+        step.effect != Effect::Record
+            || (state.status == Status::InTransaction && done == Done { is_open: true, ..Done::default() })
+    });
+    always(|_, done, event, step| (step.effect == Effect::RunRecorded) == (done.recorded && event == Event::Commit));
+    always(|_, done, event, step| match event {
+        Event::Statement { kind, .. } if done.recorded && kind != Kind::Handle => {
+            matches!(step.effect, Effect::Refuse(_))
+        }
+        _ => !done.recorded || step.effect != Effect::Commit,
+    });
+    let started = step(State::default(), Event::Start { is_alone: true }).state;
+    let ran = step(started, Event::Statement { kind: Kind::Single, rule: Rule::Strict, is_read_only: false });
+    assert_eq!(ran.effect, Effect::RunAndEnd);
+    for end in [Event::End, Event::Error] {
+        assert_eq!(step(ran.state, end).state, State::default());
+    }
+}
+
+#[test]
+fn what_cannot_be_rolled_back_shares_no_write_and_no_block() {
+    always(|state, done, event, step| match event {
+        Event::Statement { kind: Kind::Single | Kind::Alone, .. } => match step.effect {
+            Effect::RunAndEnd => state.status == Status::Started && !done.wrote,
+            effect => effect != Effect::Run,
+        },
+        _ => step.effect != Effect::RunAndEnd,
+    });
+}
+
+#[test]
+fn a_subscription_is_alone_and_a_read_only_transaction_changes_nothing() {
+    always(|_, done, _, _| !done.subscribed || !(done.read || done.wrote || done.recorded));
+    always(|_, done, event, step| match event {
+        Event::Statement { kind: Kind::Subscribe, .. } if done.subscribed => matches!(step.effect, Effect::Refuse(_)),
+        Event::Statement { kind: Kind::Write | Kind::Single, is_read_only: true, .. } => {
+            matches!(step.effect, Effect::Refuse(_))
+        }
+        _ => true,
+    });
+}
+
+#[test]
+fn reads_and_writes_mix_unless_the_rule_is_strict() {
+    explore(Rule::Strict, |_, done, _, _| assert!(!(done.read && done.wrote)));
+    explore(Rule::Mixed, |state, _, event, step| {
+        if let Event::Statement { kind: Kind::Read | Kind::Write, is_read_only: false, .. } = event
+            && matches!(state.operation, Operation::Peeks | Operation::Writes)
+        {
+            assert_eq!(step.effect, Effect::Run);
+        }
+    });
+}

@@ -1,0 +1,177 @@
+//! What is known of a statement before it runs.
+
+use super::machine::{Event, Kind};
+use super::{Client, Session, subscribe};
+use crate::console::database::{Table, Values};
+use crate::console::engine::{Access, Context, Field, Prepared};
+use crate::console::error::{Result, SqlError};
+use crate::console::statement::{Query, Statement};
+use crate::console::values::types::{self, Type, field};
+use crate::console::{settings, views};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use std::sync::Arc;
+
+pub(super) struct Plan {
+    pub statement: Statement,
+    pub kind: Kind,
+    pub parameters: Vec<u32>,
+    /// Those of a `FETCH` are its cursor's: [`Session::fields`].
+    pub fields: Option<Arc<[Field]>>,
+    pub subject: Subject,
+}
+
+/// What was looked up for a statement.
+pub(super) enum Subject {
+    Nothing,
+    Prepared(Arc<dyn Prepared>),
+    Table(Arc<Table>),
+    /// The statement within it.
+    Inner(Arc<Plan>),
+}
+
+impl Plan {
+    fn of(statement: Statement, kind: Kind) -> Self {
+        Self { statement, kind, parameters: Vec::new(), fields: None, subject: Subject::Nothing }
+    }
+
+    fn answering(self, fields: impl Into<Arc<[Field]>>) -> Self {
+        Self { fields: Some(fields.into()), ..self }
+    }
+
+    /// Takes the types that a client names. One that nobody knows is text.
+    fn declaring(mut self, declared: &[u32]) -> Self {
+        self.parameters.resize(self.parameters.len().max(declared.len()), 0);
+        for (index, known) in self.parameters.iter_mut().enumerate() {
+            let candidates = declared.get(index).copied().into_iter().chain([*known]);
+            *known =
+                candidates.into_iter().find(|oid| ![0, Type::UNKNOWN.oid()].contains(oid)).unwrap_or(Type::TEXT.oid());
+        }
+        self
+    }
+
+    /// About what it takes in memory.
+    pub fn bytes(&self) -> usize {
+        self.statement.query().map_or(0, |query| query.text.len()) + 4 * self.parameters.len()
+    }
+}
+
+impl Session {
+    pub(super) fn context(&self) -> Arc<dyn Context> {
+        Arc::clone(&self.shared) as _
+    }
+
+    /// Asks the machine first: after a failure or a recorded statement, its refusal says more than a table that is missing.
+    pub(super) async fn plan(
+        &mut self,
+        statement: Statement,
+        declared: &[u32],
+        client: &mut dyn Client,
+    ) -> Result<Arc<Plan>> {
+        self.may_prepare(&statement, client)?;
+        self.look_up(statement, declared).await
+    }
+
+    pub(super) fn may_prepare(&mut self, statement: &Statement, client: &mut dyn Client) -> Result {
+        if statement.is_exit() {
+            return Ok(());
+        }
+        let is_query = statement.query().is_some() || matches!(statement, Statement::Subscribe(_));
+        self.apply(Event::Prepare { is_query }, client).map(drop)
+    }
+
+    fn look_up<'a>(&'a mut self, statement: Statement, declared: &'a [u32]) -> BoxFuture<'a, Result<Arc<Plan>>> {
+        Box::pin(async move {
+            let plan = match &statement {
+                Statement::Query(query) => {
+                    let prepared = self.prepare(query, declared).await?;
+                    of_the_engine(statement, prepared)
+                }
+                Statement::Declare { inner, .. } | Statement::Copy { inner, .. } => {
+                    let inner = self.look_up((**inner).clone(), declared).await?;
+                    around(statement, inner)?
+                }
+                Statement::Prepare { inner, types, .. } => {
+                    let inner = self.look_up((**inner).clone(), &oids(types)?).await?;
+                    Plan { subject: Subject::Inner(inner), ..Plan::of(statement, Kind::Handle) }
+                }
+                _ => self.own(statement)?,
+            };
+            Ok(Arc::new(plan.declaring(declared)))
+        })
+    }
+
+    async fn prepare(&mut self, query: &Query, declared: &[u32]) -> Result<Arc<dyn Prepared>> {
+        let open = |oid: &u32| if *oid == Type::UNKNOWN.oid() { 0 } else { *oid };
+        let (context, declared) = (self.context(), declared.iter().map(open).collect::<Vec<_>>());
+        let prepared = self.shared.console.engine.prepare(&query.text, &declared, &context);
+        self.watch.over(prepared).await.map_err(|error| query.place(error))
+    }
+
+    fn own(&self, statement: Statement) -> Result<Plan> {
+        let text = |name: &str| field(name, &Type::TEXT);
+        let plan = |kind| Plan::of(statement.clone(), kind);
+        Ok(match &statement {
+            Statement::Unsupported(error) => return Err(error.clone()),
+            Statement::Set { .. } | Statement::ResetAll => plan(Kind::Setting),
+            Statement::Show(None) => plan(Kind::Setting).answering([text("name"), text("setting")]),
+            Statement::Show(Some(name)) => {
+                let (name, _) = self.shared.lock_settings().find(name).ok_or_else(|| settings::unknown(name))?;
+                plan(Kind::Setting).answering([text(&name)])
+            }
+            Statement::ShowView(name) => plan(Kind::Constant).answering(self.shared.console.view(name)?.fields()),
+            Statement::ExplainTransaction(_) => plan(Kind::Constant).answering(views::transactions::fields()),
+            Statement::DiscardAll => plan(Kind::Alone),
+            Statement::Command(_) => plan(Kind::Single),
+            Statement::Subscribe(asked) => {
+                let table = subscribe::table(&*self.shared, &asked.table)?;
+                let fields = subscribe::fields(&table, asked);
+                Plan { subject: Subject::Table(table), ..plan(Kind::Subscribe) }.answering(fields)
+            }
+            Statement::Execute { name, .. } => {
+                let inner = self.statement(name)?;
+                Plan { fields: inner.fields.clone(), subject: Subject::Inner(inner), ..plan(Kind::Handle) }
+            }
+            _ => plan(Kind::Handle),
+        })
+    }
+
+    /// The columns that a statement would answer now.
+    pub(super) fn fields(&self, plan: &Plan) -> Option<Arc<[Field]>> {
+        match &plan.statement {
+            Statement::Fetch(fetch) if !fetch.is_move => self.portals.get(&fetch.cursor)?.plan.fields.clone(),
+            _ => plan.fields.clone(),
+        }
+    }
+}
+
+fn of_the_engine(statement: Statement, prepared: Arc<dyn Prepared>) -> Plan {
+    let description = prepared.description().clone();
+    let kind = match description.access {
+        Access::Constant => Kind::Constant,
+        Access::Read => Kind::Read,
+        Access::Write => Kind::Write,
+        Access::Single(_) => Kind::Single,
+    };
+    let fields = description.fields.map(Into::into);
+    Plan { statement, kind, parameters: description.parameters, fields, subject: Subject::Prepared(prepared) }
+}
+
+/// `DECLARE` or `COPY`, which do to their transaction what their query does.
+fn around(statement: Statement, inner: Arc<Plan>) -> Result<Plan> {
+    if inner.fields.is_none() {
+        return Err(SqlError::new("0A000", "DECLARE and COPY need a statement that returns rows"));
+    }
+    let (kind, parameters) = (inner.kind, inner.parameters.clone());
+    Ok(Plan { statement, kind, parameters, fields: None, subject: Subject::Inner(inner) })
+}
+
+fn oids(names: &[String]) -> Result<Vec<u32>> {
+    let missing = |name| SqlError::new("42704", format!("type \"{name}\" does not exist"));
+    names.iter().map(|name| types::named(name).map(|of| of.oid()).ok_or_else(|| missing(name))).collect()
+}
+
+/// The arguments of an `EXECUTE`.
+pub(super) fn arguments(written: &[Option<String>]) -> Values {
+    written.iter().map(|argument| argument.clone().map(Bytes::from)).collect()
+}

@@ -1,0 +1,219 @@
+//! Running a statement.
+
+use super::machine::{Effect, Event, Kind, Rule, Status};
+use super::plan::{Plan, Subject};
+use super::portal::{Portal, Progress};
+use super::rows::{Rows, Sink, Wanted};
+use super::{Client, Protocol, Reply, Session, subscribe};
+use crate::console::database::Values;
+use crate::console::engine::{Answer, Field, Prepared};
+use crate::console::error::{Result, SqlError};
+use crate::console::statement::{Assignment, Statement};
+use crate::console::values::{Formats, Presenter};
+use crate::console::{settings, views};
+use std::sync::Arc;
+
+impl Session {
+    /// Runs a portal, or goes on with it, for at most so many rows. Without that limit the client has not asked for the columns, and is
+    /// told them. Answers the tag; `None` where the limit was reached.
+    pub(super) async fn run(
+        &mut self,
+        portal: &mut Portal,
+        most: Option<u64>,
+        client: &mut dyn Client,
+    ) -> Result<Option<String>> {
+        let plan = Arc::clone(&portal.plan);
+        let fields = self.fields(&plan);
+        if matches!(portal.progress, Progress::Bound) {
+            client.push(Reply::Starting { has_rows: fields.is_some(), is_streaming: plan.kind == Kind::Subscribe });
+            portal.progress = Progress::Done;
+            if let Some(tag) = self.begin_to_run(portal, most.is_none(), client).await? {
+                return Ok(Some(tag));
+            }
+        }
+        let Progress::Open(rows) = &mut portal.progress else {
+            return Err(SqlError::new("55000", "this portal has run, and cannot be run again"));
+        };
+        let presenter = self.presenter(fields.as_deref().unwrap_or_default(), &portal.formats)?;
+        if let (Some(fields), None) = (&fields, most) {
+            client.push(Reply::Fields(fields, &portal.formats));
+        }
+        let sink = if fields.is_some() { Sink::Rows(&presenter) } else { Sink::Nowhere };
+        let count = most.filter(|_| fields.is_some()).unwrap_or(u64::MAX);
+        let sent = rows.send(Wanted { count, ..Wanted::ALL }, &sink, &self.watch, client).await?;
+        Ok((sent < count).then(|| rows.tag.clone().unwrap_or_else(|| format!("SELECT {sent}"))))
+    }
+
+    pub(super) fn presenter(&self, fields: &[Field], formats: &Formats) -> Result<Presenter> {
+        Presenter::new(fields, formats, self.shared.lock_settings().style())
+    }
+
+    /// Answers the tag of a statement that is over. Else the portal is open.
+    async fn begin_to_run(
+        &mut self,
+        portal: &mut Portal,
+        describes: bool,
+        client: &mut dyn Client,
+    ) -> Result<Option<String>> {
+        let plan = Arc::clone(&portal.plan);
+        if let Some(tag) = self.control_transaction(&plan.statement, client).await? {
+            return Ok(Some(tag.into()));
+        }
+        self.permit(&plan)?;
+        if plan.kind == Kind::Subscribe && client.protocol() == Protocol::Http && plan.fields.is_some() {
+            return Err(SqlError::new("0A000", "SUBSCRIBE is unsupported via this API").with_hint("Use /ws."));
+        }
+        let effect = self.apply(self.event_of(plan.kind), client)?;
+        if plan.kind == Kind::Single {
+            return self.single(portal, effect, client).await.map(|tag| Some(tag.into()));
+        }
+        let tag = match (&plan.statement, &plan.subject) {
+            (Statement::Declare { name, .. }, Subject::Inner(inner)) => {
+                self.declare(name, inner, &portal.parameters, client).await?
+            }
+            (Statement::Copy { format, .. }, Subject::Inner(inner)) => {
+                self.copy(format, inner, &portal.parameters, client).await?
+            }
+            (Statement::Fetch(fetch), _) => self.fetch(fetch, &portal.formats, describes, client).await?,
+            _ => match self.housekeep(&plan, client)? {
+                Some(tag) => tag.into(),
+                None => {
+                    portal.progress = Progress::Open(self.open_rows(&plan, &portal.parameters, client).await?);
+                    return Ok(None);
+                }
+            },
+        };
+        if effect == Effect::RunAndEnd {
+            self.end(client).await?;
+        }
+        Ok(Some(tag))
+    }
+
+    pub(super) fn event_of(&self, kind: Kind) -> Event {
+        let settings = self.shared.lock_settings();
+        let rule = if settings.get("transaction_rule") == "strict" { Rule::Strict } else { Rule::Mixed };
+        Event::Statement { kind, rule, is_read_only: settings.get("transaction_read_only") == "on" }
+    }
+
+    /// `None` for every other statement.
+    async fn control_transaction(
+        &mut self,
+        statement: &Statement,
+        client: &mut dyn Client,
+    ) -> Result<Option<&'static str>> {
+        Ok(Some(match statement {
+            Statement::Begin { tag, modes } => {
+                self.apply(Event::Begin, client)?;
+                self.assign(modes, true)?;
+                tag
+            }
+            Statement::Rollback => self.apply(Event::Rollback, client).map(|_| "ROLLBACK")?,
+            Statement::Commit => match self.apply(Event::Commit, client)? {
+                Effect::RollBack => "ROLLBACK",
+                Effect::RunRecorded => self.run_recorded(client).await.map(|()| "COMMIT")?,
+                _ => self.commit().await.map(|()| "COMMIT")?,
+            },
+            _ => return Ok(None),
+        }))
+    }
+
+    fn assign(&self, assignments: &[Assignment], is_local: bool) -> Result {
+        let assign =
+            |(name, value): &Assignment| self.shared.assign(name, value.as_deref(), is_local, self.state.has_queried);
+        assignments.iter().try_for_each(assign)
+    }
+
+    fn reset_all(&self) -> Result {
+        let names = self.shared.lock_settings().changed();
+        self.assign(&names.into_iter().map(|name| (name, None)).collect::<Vec<_>>(), false)
+    }
+
+    /// Runs a statement that changes only the session; `None` for every other.
+    fn housekeep(&mut self, plan: &Plan, client: &mut dyn Client) -> Result<Option<&'static str>> {
+        let (done, tag) = match (&plan.statement, &plan.subject) {
+            (Statement::Set { tag, assignments, is_local }, _) => {
+                if *is_local && self.state.status == Status::Started {
+                    let warning =
+                        SqlError::new("25P01", "SET LOCAL and SET TRANSACTION can only be used in transaction blocks");
+                    self.notify("WARNING", &warning, client);
+                }
+                (self.assign(assignments, *is_local), *tag)
+            }
+            (Statement::ResetAll, _) => (self.reset_all(), "RESET"),
+            (Statement::DiscardAll, _) => {
+                self.statements.clear();
+                (self.reset_all(), "DISCARD ALL")
+            }
+            (Statement::Vacuous(tag), _) => (Ok(()), *tag),
+            (Statement::Prepare { name, .. }, Subject::Inner(inner)) => {
+                (self.keep_statement(name, Arc::clone(inner)), "PREPARE")
+            }
+            (Statement::Deallocate(Some(name)), _) => {
+                (self.statement(name).map(|_| self.close_statement(name)), "DEALLOCATE")
+            }
+            (Statement::Deallocate(None), _) => {
+                self.statements.retain(|name, _| name.is_empty());
+                (Ok(()), "DEALLOCATE ALL")
+            }
+            (Statement::Close(Some(name)), _) => (self.take_portal(name, "cursor").map(drop), "CLOSE CURSOR"),
+            (Statement::Close(None), _) => {
+                self.portals.clear();
+                (Ok(()), "CLOSE CURSOR ALL")
+            }
+            _ => return Ok(None),
+        };
+        done.map(|()| Some(tag))
+    }
+
+    pub(super) async fn open_rows(
+        &mut self,
+        plan: &Plan,
+        parameters: &Values,
+        client: &mut dyn Client,
+    ) -> Result<Rows> {
+        let console = &self.shared.console;
+        Ok(match (&plan.statement, &plan.subject) {
+            (Statement::Query(query), Subject::Prepared(prepared)) => {
+                let context = self.context();
+                let answer = prepared.execute(own_parameters(&**prepared, parameters), &context);
+                let Answer { rows, tag, notices } =
+                    self.watch.over(answer).await.map_err(|error| query.place(error))?;
+                self.pass_on(notices, client);
+                Rows::of_a_query(rows, tag)
+            }
+            (Statement::Subscribe(asked), Subject::Table(table)) => {
+                Rows::endless(self.watch.over(subscribe::batches(&*self.shared, table, asked)).await?)
+            }
+            (Statement::ShowView(name), _) => Rows::at_hand(self.watch.over(console.view(name)?.rows()).await?, "SHOW"),
+            (Statement::ExplainTransaction(id), _) => {
+                Rows::at_hand(self.watch.over(views::transactions::explain(&console.daemon, id)).await?, "EXPLAIN")
+            }
+            (Statement::Show(name), _) => Rows::at_hand(self.shown(name.as_deref())?, "SHOW"),
+            _ => return Err(SqlError::new("XX000", "this statement has no rows")),
+        })
+    }
+
+    pub(super) fn pass_on(&self, notices: Vec<(&'static str, String)>, client: &mut dyn Client) {
+        for (code, message) in notices {
+            self.notify("NOTICE", &SqlError::new(code, message), client);
+        }
+    }
+
+    fn shown(&self, name: Option<&str>) -> Result<Vec<Values>> {
+        let settings = self.shared.lock_settings();
+        let Some(name) = name else {
+            return Ok(settings
+                .all()
+                .into_iter()
+                .map(|(name, value)| vec![Some(name.into()), Some(value.into())])
+                .collect());
+        };
+        let (_, value) = settings.find(name).ok_or_else(|| settings::unknown(name))?;
+        Ok(vec![vec![Some(value.to_owned().into())]])
+    }
+}
+
+/// A client may declare more than its statement uses.
+pub(super) fn own_parameters<'a>(prepared: &dyn Prepared, parameters: &'a Values) -> &'a [Option<bytes::Bytes>] {
+    parameters.get(..prepared.description().parameters.len()).unwrap_or(parameters)
+}

@@ -1,0 +1,92 @@
+//! `SUBSCRIBE`: a table's updates as rows.
+
+use super::rows::Batch;
+use crate::console::database::{RowChange, Table, Update, Values};
+use crate::console::engine::{Context, Field};
+use crate::console::error::{Result, SqlError};
+use crate::console::statement::lexer::{Class, Lexer};
+use crate::console::statement::{Subscribe, TableName};
+use crate::console::values::types::{self, Type, field};
+use crate::record::HybridTime;
+use bytes::Bytes;
+use futures::stream::{BoxStream, StreamExt, TryStreamExt};
+use std::sync::Arc;
+
+/// Looks a name up as a query does.
+pub fn table(context: &dyn Context, wanted: &TableName) -> Result<Arc<Table>> {
+    context.may_read()?;
+    let database = context.database()?;
+    let schemas = match &wanted.schema {
+        Some(schema) => vec![schema.clone()],
+        None => {
+            let path = context.setting("search_path").unwrap_or_default();
+            let names = Lexer::new(&path).flatten().filter(|token| matches!(token.class, Class::Word | Class::Quoted));
+            let names = names.filter_map(|token| token.value());
+            names
+                .map(|name| if name == "$user" { context.user() } else { name })
+                .chain([database.local_schema()])
+                .collect()
+        }
+    };
+    let tables = database.tables()?;
+    let find = |schema: &String| tables.iter().find(|table| table.schema == *schema && table.name == wanted.name);
+    schemas.iter().find_map(find).cloned().ok_or_else(|| {
+        let schema = wanted.schema.as_ref().map(|schema| format!("{schema}.")).unwrap_or_default();
+        SqlError::new("42P01", format!("relation \"{schema}{}\" does not exist", wanted.name))
+            .with_hint("SHOW TABLES lists what there is.")
+    })
+}
+
+pub fn fields(table: &Table, asked: &Subscribe) -> Vec<Field> {
+    let progressed = asked.with_progress.then(|| field("_progressed", &Type::BOOL));
+    let head = [Some(field("_hybrid_time", &Type::NUMERIC)), progressed, Some(field("_change", &Type::TEXT))];
+    let columns =
+        table.columns.iter().map(|column| field(&column.name, &types::named(&column.type_name).unwrap_or(Type::TEXT)));
+    head.into_iter().flatten().chain(columns).collect()
+}
+
+pub async fn batches(
+    context: &dyn Context,
+    table: &Table,
+    asked: &Subscribe,
+) -> Result<BoxStream<'static, Result<Batch>>> {
+    let updates = context.database()?.subscribe(table, asked.with_rows).await?;
+    let shape = Shape { with_progress: asked.with_progress, columns: table.columns.len() };
+    Ok(updates.map_ok(move |update| shape.batch(update)).boxed())
+}
+
+#[derive(Clone, Copy)]
+struct Shape {
+    with_progress: bool,
+    columns: usize,
+}
+
+impl Shape {
+    fn batch(self, update: Update) -> Batch {
+        let is_whole = !matches!(update, Update::Rows { .. });
+        let rows = match update {
+            Update::Rows { time, rows } => self.rows(time, rows.into_iter().map(RowChange::Upsert)),
+            Update::Transaction { time, changes } => self.rows(time, changes),
+            Update::Progress(time) if self.with_progress => {
+                vec![self.row(&time.to_string().into(), None, Values::new())]
+            }
+            Update::Progress(_) => Vec::new(),
+        };
+        Batch { rows, is_whole }
+    }
+
+    fn rows(self, time: HybridTime, changes: impl IntoIterator<Item = RowChange>) -> Vec<Values> {
+        let time = time.to_string().into();
+        let row = |change| match change {
+            RowChange::Upsert(values) => self.row(&time, Some("upsert"), values),
+            RowChange::Delete(values) => self.row(&time, Some("delete"), values),
+        };
+        changes.into_iter().map(row).collect()
+    }
+
+    fn row(self, time: &Bytes, change: Option<&'static str>, mut values: Values) -> Values {
+        values.resize(self.columns, None);
+        let progressed = self.with_progress.then(|| Some(if change.is_some() { "f" } else { "t" }.into()));
+        [Some(time.clone())].into_iter().chain(progressed).chain([change.map(Bytes::from)]).chain(values).collect()
+    }
+}

@@ -1,0 +1,45 @@
+//! The operators' statements.
+
+use super::lexer::Class;
+use super::parser::Parser;
+use super::{Command, Statement, TableName};
+use crate::console::error::Result;
+
+pub fn explain(parser: &mut Parser<'_>) -> Result<Statement> {
+    transaction(parser).map(Statement::ExplainTransaction)
+}
+
+pub fn skip(parser: &mut Parser<'_>) -> Result<Statement> {
+    parser.eat("transaction");
+    Ok(Statement::Command(Command::Skip(transaction(parser)?)))
+}
+
+fn transaction(parser: &mut Parser<'_>) -> Result<String> {
+    parser.take(&[Class::Text]).map_err(|error| error.with_hint("Write the transaction's id in quotes: 'order-4711'."))
+}
+
+pub fn recopy(parser: &mut Parser<'_>) -> Result<Statement> {
+    let (mut server, mut table) = (None, None);
+    while parser.left() > 0 || (server.is_none() && table.is_none()) {
+        match parser.eat_any(&["server", "stream", "table"]) {
+            Some("table") if table.is_none() => table = Some(table_of(parser)?),
+            Some("server" | "stream") if server.is_none() => {
+                server = Some(parser.take(&[Class::Word, Class::Quoted, Class::Text])?);
+            }
+            _ => return Err(parser.unexpected().with_hint("Write RECOPY SERVER 'name', RECOPY TABLE name, or both.")),
+        }
+    }
+    Ok(Statement::Command(Command::Recopy { server, table }))
+}
+
+fn table_of(parser: &mut Parser<'_>) -> Result<String> {
+    parser.take(&[Class::Text]).or_else(|_| {
+        let TableName { schema, name } = parser.table_name()?;
+        Ok(format!("{}.{name}", schema.as_deref().unwrap_or("public")))
+    })
+}
+
+pub fn trim(parser: &mut Parser<'_>) -> Result<Statement> {
+    parser.eat("all");
+    Ok(Statement::Command(Command::Trim))
+}

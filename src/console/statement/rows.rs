@@ -1,0 +1,143 @@
+//! Statements that hand out rows in their own way: cursors, `COPY`, `SUBSCRIBE`.
+
+use super::lexer::Class;
+use super::parser::Parser;
+use super::{CopyFormat, Fetch, Query, Statement, Subscribe, inner, quoted, unsupported};
+use crate::console::error::{Result, SqlError};
+use crate::console::settings::read;
+
+const FORWARD: &str = "A cursor goes forward, within its transaction, in text.";
+
+pub fn declare(parser: &mut Parser<'_>) -> Result<Statement> {
+    let name = parser.name()?;
+    while parser.eat_any(&["no scroll", "insensitive", "asensitive"]).is_some() {}
+    if let Some(words) = parser.eat_any(&["scroll", "binary", "cursor with hold"]) {
+        return Err(unsupported(&format!("DECLARE {}", words.to_uppercase()), FORWARD));
+    }
+    parser.expect("cursor")?;
+    parser.eat("without hold");
+    parser.expect("for")?;
+    Ok(Statement::Declare { name, inner: inner(parser.rest()?)? })
+}
+
+pub fn fetch(parser: &mut Parser<'_>, is_move: bool) -> Result<Statement> {
+    let others = ["prior", "first", "last", "absolute", "relative", "backward", "-"];
+    if parser.left() > 1 && parser.eat_any(&others).is_some() {
+        return Err(unsupported("this direction", FORWARD));
+    }
+    if parser.left() > 1 {
+        parser.eat_any(&["forward", "next"]);
+    }
+    let count = match parser.take(&[Class::Number]) {
+        Ok(number) => number.parse().map_err(|_| SqlError::new("42601", format!("{number} is no count of rows")))?,
+        Err(_) if parser.eat("all") => u64::MAX,
+        Err(_) => 1,
+    };
+    parser.eat_any(&["from", "in"]);
+    let mut fetch = Fetch { cursor: parser.name()?, count, is_move, timeout: None };
+    for (name, value) in options(parser)? {
+        let timeout = read::span(&value).filter(|_| name == "timeout");
+        fetch.timeout = Some(timeout.ok_or_else(|| bad_option(&name, &value, "WITH (TIMEOUT = '1s')"))?);
+    }
+    Ok(Statement::Fetch(fetch))
+}
+
+pub fn close(parser: &mut Parser<'_>) -> Result<Statement> {
+    Ok(Statement::Close(if parser.eat("all") { None } else { Some(parser.name()?) }))
+}
+
+pub fn subscribe(parser: &mut Parser<'_>) -> Result<Statement> {
+    const ALL: &str = "SUBSCRIBE [TO] table [WITH (SNAPSHOT = false, PROGRESS)]";
+    parser.eat("to");
+    if parser.sees("(") {
+        return Err(unsupported("SUBSCRIBE to a query", &format!("Write {ALL}.")));
+    }
+    let mut subscribe = Subscribe { table: parser.table_name()?, with_rows: true, with_progress: false };
+    for (name, value) in options(parser)? {
+        match (&*name, read::flag(&value)) {
+            ("snapshot", Some(flag)) => subscribe.with_rows = flag,
+            ("progress", Some(flag)) => subscribe.with_progress = flag,
+            _ => return Err(bad_option(&name, &value, ALL)),
+        }
+    }
+    match parser.eat_any(&["as of", "up to", "envelope", "within timestamp"]) {
+        Some(words) => Err(unsupported(&format!("SUBSCRIBE with {}", words.to_uppercase()), &format!("Write {ALL}."))),
+        None => Ok(Statement::Subscribe(subscribe)),
+    }
+}
+
+fn options(parser: &mut Parser<'_>) -> Result<Vec<(String, String)>> {
+    if parser.eat("with") && !parser.sees("(") {
+        return Err(parser.unexpected());
+    }
+    parser.options()
+}
+
+fn bad_option(name: &str, value: &str, known: &str) -> SqlError {
+    SqlError::new("22023", format!("invalid option {name} = {value:?}")).with_hint(format!("Write {known}."))
+}
+
+pub fn copy(parser: &mut Parser<'_>) -> Result<Statement> {
+    let query = if parser.eat("(") { parser.enclosed()? } else { whole_table(parser)? };
+    if !parser.eat("to stdout") {
+        return Err(match parser.eat_any(&["from", "to"]) {
+            Some("from") => unsupported("COPY FROM", "Use INSERT."),
+            Some(_) => unsupported("COPY to a file", "Use COPY … TO STDOUT, or psql's \\copy."),
+            None => parser.unexpected(),
+        });
+    }
+    parser.eat("with");
+    let mut options = parser.options()?;
+    // As it was written before there were options in parentheses.
+    while let Some(word) = parser.eat_any(&["csv", "binary", "header", "delimiter", "null"]) {
+        options.push(match word {
+            "csv" | "binary" => ("format".into(), word.into()),
+            "header" => (word.into(), "true".into()),
+            _ => {
+                parser.eat("as");
+                (word.into(), parser.take(&[Class::Text])?)
+            }
+        });
+    }
+    Ok(Statement::Copy { inner: inner(query)?, format: copy_format(&options)? })
+}
+
+fn whole_table(parser: &mut Parser<'_>) -> Result<Query> {
+    let table = parser.table_name()?;
+    let columns = parser.enclosed_list(|parser| parser.name().map(|name| always_quoted(&name)))?;
+    let columns = if columns.is_empty() { "*".into() } else { columns.join(", ") };
+    let schema = table.schema.map(|schema| quoted(&schema) + ".").unwrap_or_default();
+    Ok(Query { text: format!("SELECT {columns} FROM {schema}{}", always_quoted(&table.name)), before: None })
+}
+
+/// It may be a keyword.
+fn always_quoted(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
+}
+
+fn copy_format(options: &[(String, String)]) -> Result<CopyFormat> {
+    let format = options.iter().rfind(|(name, _)| name == "format").map(|(_, value)| value.to_ascii_lowercase());
+    let is_csv = format.as_deref() == Some("csv");
+    if format.as_deref() == Some("binary") && options.len() == 1 {
+        return Ok(CopyFormat::Binary);
+    }
+    let (mut has_header, mut delimiter, mut null) = if is_csv { (false, b',', "") } else { (false, b'\t', "\\N") };
+    for (name, value) in options {
+        match (&**name, value.as_bytes(), read::flag(value)) {
+            ("format", ..) if is_csv || format.as_deref() == Some("text") => {}
+            ("header", _, Some(flag)) => has_header = flag,
+            ("delimiter", [byte], _) if !byte.is_ascii_alphanumeric() && !b"\r\n\\\".".contains(byte) => {
+                delimiter = *byte
+            }
+            ("null", ..) => null = value,
+            _ => {
+                return Err(bad_option(
+                    name,
+                    value,
+                    "FORMAT binary, or FORMAT text or csv with HEADER, DELIMITER, NULL",
+                ));
+            }
+        }
+    }
+    Ok(CopyFormat::Lines { is_csv, has_header, delimiter, null: null.into() })
+}

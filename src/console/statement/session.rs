@@ -1,0 +1,182 @@
+//! Statements about the session: transactions, settings, prepared statements.
+
+use super::lexer::Class;
+use super::parser::Parser;
+use super::{Assignment, Query, Statement, inner, quoted, unsupported};
+use crate::console::error::Result;
+
+/// What `SHOW` takes for a view of the schema `untorn`.
+const VIEWS: [&str; 7] = ["streams", "transactions", "tablets", "log", "config", "commands", "tables"];
+
+/// Settings that SQL names by keywords.
+const SPELLED: [(&str, &str); 3] = [
+    ("time zone", "timezone"),
+    ("session authorization", "session_authorization"),
+    ("transaction isolation level", "transaction_isolation"),
+];
+
+pub fn begin(parser: &mut Parser<'_>) -> Result<Statement> {
+    parser.eat_any(&["work", "transaction"]);
+    Ok(Statement::Begin { tag: "BEGIN", modes: modes(parser, "")? })
+}
+
+pub fn start(parser: &mut Parser<'_>) -> Result<Statement> {
+    Ok(Statement::Begin { tag: "START TRANSACTION", modes: modes(parser, "")? })
+}
+
+fn modes(parser: &mut Parser<'_>, prefix: &str) -> Result<Vec<Assignment>> {
+    const LEVELS: [&str; 5] =
+        ["serializable", "strict serializable", "repeatable read", "read committed", "read uncommitted"];
+    let mut modes = Vec::new();
+    while parser.left() > 0 {
+        if !modes.is_empty() {
+            parser.eat(",");
+        }
+        let (name, value) = if parser.eat("isolation level") {
+            ("isolation", parser.eat_any(&LEVELS).ok_or_else(|| parser.unexpected())?)
+        } else {
+            match parser.eat_any(&["read only", "read write", "deferrable", "not deferrable"]) {
+                Some("read only") => ("read_only", "on"),
+                Some("read write") => ("read_only", "off"),
+                Some("deferrable") => ("deferrable", "on"),
+                Some(_) => ("deferrable", "off"),
+                None => return Err(parser.unexpected()),
+            }
+        };
+        modes.push((format!("{prefix}transaction_{name}"), Some(value.to_owned())));
+    }
+    Ok(modes)
+}
+
+pub fn commit(parser: &mut Parser<'_>) -> Result<Statement> {
+    ending(parser).map(|()| Statement::Commit)
+}
+
+pub fn rollback(parser: &mut Parser<'_>) -> Result<Statement> {
+    ending(parser)?;
+    if parser.eat("to") { savepoint(parser) } else { Ok(Statement::Rollback) }
+}
+
+fn ending(parser: &mut Parser<'_>) -> Result {
+    parser.eat_any(&["work", "transaction"]);
+    match parser.eat_any(&["and no chain", "and chain", "prepared"]) {
+        Some("and chain") => Err(unsupported("AND CHAIN", "End the transaction, and BEGIN the next.")),
+        Some("prepared") => Err(unsupported("two-phase commit", "Use COMMIT or ROLLBACK.")),
+        _ => Ok(()),
+    }
+}
+
+pub fn savepoint(_: &mut Parser<'_>) -> Result<Statement> {
+    Err(unsupported("SAVEPOINT", "Roll the whole transaction back."))
+}
+
+pub fn set(parser: &mut Parser<'_>) -> Result<Statement> {
+    let set = |assignments, is_local| Ok(Statement::Set { tag: "SET", assignments, is_local });
+    if parser.eat("session characteristics as transaction") {
+        return set(modes(parser, "default_")?, false);
+    }
+    let is_local = !parser.sees("session authorization") && parser.eat_any(&["session", "local"]) == Some("local");
+    if parser.eat("transaction") {
+        return set(modes(parser, "")?, true);
+    }
+    let name = match parser.eat_any(&["names", "schema"]) {
+        Some("names") => "client_encoding".into(),
+        Some(_) => "search_path".into(),
+        None => setting(parser)?,
+    };
+    let is_bare = ["client_encoding", "search_path", "timezone", "session_authorization", "role"].contains(&&*name);
+    if parser.eat_any(&["to", "="]).is_none() && !is_bare {
+        return Err(parser.unexpected());
+    }
+    if parser.eat("default") || (name == "timezone" && parser.eat("local")) {
+        return set(vec![(name, None)], is_local);
+    }
+    let mut values = parser.list(Parser::value)?;
+    if name == "search_path" {
+        values = values.iter().map(|schema| quoted(schema)).collect();
+    }
+    set(vec![(name, Some(values.join(", ")))], is_local)
+}
+
+fn setting(parser: &mut Parser<'_>) -> Result<String> {
+    if let Some((_, name)) = SPELLED.iter().find(|(words, _)| parser.eat(words)) {
+        return Ok((*name).to_owned());
+    }
+    let mut name = parser.name()?;
+    while parser.eat(".") {
+        name.push('.');
+        name.push_str(&parser.name()?);
+    }
+    Ok(name.to_ascii_lowercase())
+}
+
+pub fn reset(parser: &mut Parser<'_>) -> Result<Statement> {
+    if parser.eat("all") {
+        return Ok(Statement::ResetAll);
+    }
+    Ok(Statement::Set { tag: "RESET", assignments: vec![(setting(parser)?, None)], is_local: false })
+}
+
+pub fn show(parser: &mut Parser<'_>) -> Result<Statement> {
+    if parser.eat("all") {
+        return Ok(Statement::Show(None));
+    }
+    let name = setting(parser)?;
+    let Some(view) = VIEWS.into_iter().find(|view| *view == name) else { return Ok(Statement::Show(Some(name))) };
+    if !["where", "order by", "limit"].iter().any(|words| parser.sees(words)) {
+        return Ok(Statement::ShowView(view));
+    }
+    Ok(Statement::Query(Query { text: format!("SELECT * FROM untorn.{view} {}", parser.rest()?.text), before: None }))
+}
+
+pub fn discard(parser: &mut Parser<'_>) -> Result<Statement> {
+    match parser.eat_any(&["all", "plans", "sequences", "temp", "temporary"]) {
+        Some("all") => Ok(Statement::DiscardAll),
+        Some("plans") => Ok(Statement::Vacuous("DISCARD PLANS")),
+        Some("sequences") => Ok(Statement::Vacuous("DISCARD SEQUENCES")),
+        Some(_) => Ok(Statement::Vacuous("DISCARD TEMP")),
+        None => Err(parser.unexpected()),
+    }
+}
+
+pub fn prepare(parser: &mut Parser<'_>) -> Result<Statement> {
+    if parser.left() == 2 && parser.eat("transaction") {
+        return Err(unsupported("two-phase commit", "Use COMMIT or ROLLBACK."));
+    }
+    let name = parser.name()?;
+    let types = parser.enclosed_list(type_name)?;
+    parser.expect("as")?;
+    Ok(Statement::Prepare { name, types, inner: inner(parser.rest()?)? })
+}
+
+/// Without its modifier.
+fn type_name(parser: &mut Parser<'_>) -> Result<String> {
+    let mut words = vec![parser.name()?];
+    loop {
+        parser.enclosed_list(Parser::value)?;
+        match parser.name() {
+            Ok(word) => words.push(word),
+            Err(_) => return Ok(words.join(" ") + if parser.eat("[ ]") { "[]" } else { "" }),
+        }
+    }
+}
+
+pub fn execute(parser: &mut Parser<'_>) -> Result<Statement> {
+    let name = parser.name()?;
+    let argument = |parser: &mut Parser<'_>| match parser.eat_any(&["null", "true", "false"]) {
+        Some("null") => Ok(None),
+        Some(word) => Ok(Some(word.to_owned())),
+        None if parser.peek().is_some_and(|token| matches!(token.class, Class::Word | Class::Quoted)) => {
+            Err(unsupported("an expression as an argument of EXECUTE", "Write a constant."))
+        }
+        None => parser.value().map(Some),
+    };
+    Ok(Statement::Execute { name, arguments: parser.enclosed_list(argument)? })
+}
+
+pub fn deallocate(parser: &mut Parser<'_>) -> Result<Statement> {
+    if parser.left() > 1 {
+        parser.expect("prepare")?;
+    }
+    Ok(Statement::Deallocate(if parser.eat("all") { None } else { Some(parser.name()?) }))
+}

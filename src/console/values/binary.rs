@@ -1,0 +1,151 @@
+//! The binary forms of PostgreSQL's protocol, to and from the text forms.
+
+use super::array::Array;
+use super::types::{self, Type};
+use super::{numeric, time, utf8};
+use crate::admin::status::Position;
+use crate::console::error::{Result, SqlError};
+use std::fmt::Write;
+use std::net::IpAddr;
+
+/// From the text form, and back to it. `None` is a value that the type does not have.
+type Form = (fn(&str) -> Option<Vec<u8>>, fn(&[u8]) -> Option<String>);
+
+macro_rules! number {
+    ($of:ty, $text:expr) => {
+        (
+            |text| Some(text.parse::<$of>().ok()?.to_be_bytes().into()),
+            |bytes| Some($text(<$of>::from_be_bytes(bytes.try_into().ok()?))),
+        )
+    };
+}
+
+fn form(of: &Type) -> Option<Form> {
+    Some(match *of {
+        Type::BOOL => (
+            |text| ["f", "t"].iter().position(|word| *word == text).map(|flag| vec![flag as u8]),
+            |bytes| <[u8; 1]>::try_from(bytes).ok().map(|[flag]| if flag == 0 { "f" } else { "t" }.into()),
+        ),
+        Type::INT2 => number!(i16, |number: i16| number.to_string()),
+        Type::INT4 => number!(i32, |number: i32| number.to_string()),
+        Type::INT8 => number!(i64, |number: i64| number.to_string()),
+        Type::OID | Type::XID => number!(u32, |number: u32| number.to_string()),
+        Type::FLOAT4 => number!(f32, float),
+        Type::FLOAT8 => number!(f64, float),
+        Type::NUMERIC => (numeric::to_binary, numeric::to_text),
+        Type::TEXT
+        | Type::VARCHAR
+        | Type::BPCHAR
+        | Type::NAME
+        | Type::JSON
+        | Type::XML
+        | Type::UNKNOWN
+        | Type::VOID => (|text| Some(text.into()), plain),
+        Type::CHAR => (
+            |text| Some(vec![text.bytes().next().unwrap_or(0)]),
+            |bytes| plain(bytes.strip_suffix(&[0]).unwrap_or(bytes)),
+        ),
+        Type::JSONB => (|text| Some([&[1], text.as_bytes()].concat()), |bytes| plain(bytes.strip_prefix(&[1])?)),
+        Type::BYTEA => (|text| from_hex(text.strip_prefix("\\x")?), |bytes| Some(format!("\\x{}", hex(bytes)))),
+        Type::UUID => (|text| from_hex(&text.replace('-', "")).filter(|bytes| bytes.len() == 16), uuid),
+        Type::DATE => (time::date_to_binary, time::date_to_text),
+        Type::TIME => (time::time_to_binary, time::time_to_text),
+        Type::TIMETZ => (time::timetz_to_binary, time::timetz_to_text),
+        Type::TIMESTAMP => (time::stamp_to_binary, |bytes| time::stamp_to_text(bytes, None)),
+        Type::TIMESTAMPTZ => (time::stamp_to_binary, |bytes| time::stamp_to_text(bytes, Some(0))),
+        Type::INTERVAL => (time::interval_to_binary, time::interval_to_text),
+        Type::INET => (|text| address_to_binary(text, false), address_to_text),
+        Type::CIDR => (|text| address_to_binary(text, true), address_to_text),
+        Type::PG_LSN => (lsn, |bytes| Some(Position::Lsn(u64::from_be_bytes(bytes.try_into().ok()?)).to_string())),
+        _ => return None,
+    })
+}
+
+/// The type of this number.
+///
+/// # Errors
+/// It has no binary form here.
+pub fn with_form(oid: u32) -> Result<Type> {
+    let of = Type::from_oid(oid);
+    let name = of.as_ref().map_or_else(|| oid.to_string(), |of| of.name().to_owned());
+    of.filter(|of| form(types::element(of).unwrap_or(of)).is_some()).ok_or_else(|| {
+        SqlError::new("0A000", format!("the type {name} has no binary format here"))
+            .with_hint("Use the text format, or cast the value to text.")
+    })
+}
+
+/// # Errors
+/// The text is not of this type.
+pub fn from_text(of: &Type, text: &str) -> Result<Vec<u8>> {
+    let bytes = match types::element(of) {
+        Some(element) => form(element).and_then(|(write, _)| Array::from_text(text)?.to_binary(element.oid(), write)),
+        None => form(of).and_then(|(write, _)| write(text)),
+    };
+    bytes.ok_or_else(|| SqlError::new("22P02", format!("a value is not of its column's type, {}", of.name())))
+}
+
+/// # Errors
+/// The bytes are not of this type.
+pub fn to_text(of: &Type, bytes: &[u8]) -> Result<String> {
+    let text = match types::element(of) {
+        Some(element) => {
+            form(element).and_then(|(_, read)| Some(Array::from_binary(bytes, element.oid(), read)?.to_text()))
+        }
+        None => form(of).and_then(|(_, read)| read(bytes)),
+    };
+    text.ok_or_else(|| SqlError::new("22P03", format!("incorrect binary data format for type {}", of.name())))
+}
+
+fn plain(bytes: &[u8]) -> Option<String> {
+    utf8(bytes).ok().map(str::to_owned)
+}
+
+fn float(number: impl std::fmt::Debug) -> String {
+    format!("{number:?}").trim_end_matches(".0").replace("inf", "Infinity")
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().fold(String::with_capacity(2 * bytes.len()), |mut text, byte| {
+        // Writing to a string cannot fail.
+        let _ = write!(text, "{byte:02x}");
+        text
+    })
+}
+
+fn from_hex(text: &str) -> Option<Vec<u8>> {
+    let digit = |byte: &u8| char::from(*byte).to_digit(16);
+    text.as_bytes().chunks(2).map(|pair| Some((digit(pair.first()?)? << 4 | digit(pair.get(1)?)?) as u8)).collect()
+}
+
+fn uuid(bytes: &[u8]) -> Option<String> {
+    (bytes.len() == 16).then(|| [0..4, 4..6, 6..8, 8..10, 10..16].map(|part| hex(&bytes[part])).join("-"))
+}
+
+fn lsn(text: &str) -> Option<Vec<u8>> {
+    match text.parse().ok()? {
+        Position::Lsn(lsn) => Some(lsn.to_be_bytes().into()),
+        Position::OpId(_) => None,
+    }
+}
+
+fn address_to_binary(text: &str, is_network: bool) -> Option<Vec<u8>> {
+    let (address, bits) = text.split_once('/').map_or((text, None), |(address, bits)| (address, Some(bits)));
+    let (family, octets) = match address.parse().ok()? {
+        IpAddr::V4(address) => (2, address.octets().to_vec()),
+        IpAddr::V6(address) => (3, address.octets().to_vec()),
+    };
+    let length = octets.len() as u8;
+    let bits = bits.map_or(Some(8 * length), |bits| bits.parse().ok())?;
+    Some([&[family, bits, is_network.into(), length], &*octets].concat())
+}
+
+fn address_to_text(bytes: &[u8]) -> Option<String> {
+    let (&[family, bits, is_network, length], octets) = bytes.split_first_chunk()?;
+    let address = match (family, length) {
+        (2, 4) => IpAddr::from(<[u8; 4]>::try_from(octets).ok()?),
+        (3, 16) => IpAddr::from(<[u8; 16]>::try_from(octets).ok()?),
+        _ => return None,
+    };
+    let is_host = bits == 8 * length && is_network == 0;
+    (bits <= 8 * length).then(|| if is_host { address.to_string() } else { format!("{address}/{bits}") })
+}

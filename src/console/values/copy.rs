@@ -1,0 +1,71 @@
+//! Rows as `COPY … TO STDOUT` writes them.
+
+use crate::console::engine::Field;
+use crate::console::statement::CopyFormat;
+use bytes::{BufMut, Bytes};
+
+/// What comes before the rows, if anything.
+#[must_use]
+pub fn head(format: &CopyFormat, fields: &[Field]) -> Option<Vec<u8>> {
+    match format {
+        CopyFormat::Binary => Some(b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0".into()),
+        CopyFormat::Lines { has_header, .. } => has_header
+            .then(|| row(format, &fields.iter().map(|field| Some(field.name.clone().into())).collect::<Vec<_>>())),
+    }
+}
+
+/// What comes after them, if anything.
+#[must_use]
+pub fn foot(format: &CopyFormat) -> Option<Vec<u8>> {
+    (*format == CopyFormat::Binary).then(|| vec![0xff, 0xff])
+}
+
+#[must_use]
+pub fn row(format: &CopyFormat, values: &[Option<Bytes>]) -> Vec<u8> {
+    let mut line = Vec::new();
+    let CopyFormat::Lines { is_csv, delimiter, null, .. } = format else {
+        tuple(values, &mut line);
+        return line;
+    };
+    for (index, value) in values.iter().enumerate() {
+        if index > 0 {
+            line.push(*delimiter);
+        }
+        match value {
+            None => line.extend(null.as_bytes()),
+            Some(value) if *is_csv => csv(value, *delimiter, null, &mut line),
+            Some(value) => text(value, *delimiter, &mut line),
+        }
+    }
+    line.push(b'\n');
+    line
+}
+
+/// The count of values, and each with its length: also the body of a DataRow.
+pub fn tuple(values: &[Option<Bytes>], out: &mut impl BufMut) {
+    out.put_u16(values.len() as u16);
+    for value in values {
+        out.put_i32(value.as_ref().map_or(-1, |value| value.len() as i32));
+        out.put_slice(value.as_deref().unwrap_or_default());
+    }
+}
+
+fn text(value: &[u8], delimiter: u8, line: &mut Vec<u8>) {
+    for &byte in value {
+        match byte {
+            0x08..=0x0d => line.extend([b'\\', b"btnvfr"[usize::from(byte - 0x08)]]),
+            _ if byte == b'\\' || byte == delimiter => line.extend([b'\\', byte]),
+            _ => line.push(byte),
+        }
+    }
+}
+
+fn csv(value: &[u8], delimiter: u8, null: &str, line: &mut Vec<u8>) {
+    let is_special = |byte: &u8| *byte == delimiter || b"\"\r\n".contains(byte);
+    if value != null.as_bytes() && value != b"\\." && !value.iter().any(is_special) {
+        return line.extend(value);
+    }
+    line.push(b'"');
+    line.extend(value.iter().flat_map(|byte| std::iter::repeat_n(*byte, 1 + usize::from(*byte == b'"'))));
+    line.push(b'"');
+}

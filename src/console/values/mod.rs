@@ -1,0 +1,130 @@
+//! Values on their way to and from a client. Within untorn each is PostgreSQL's text form, with times in UTC.
+
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
+mod array;
+pub mod binary;
+pub mod copy;
+mod numeric;
+mod time;
+pub mod types;
+mod zone;
+
+pub use zone::Zone;
+
+use super::database::Values;
+use super::engine::Field;
+use super::error::{Result, SqlError};
+use bytes::Bytes;
+use types::Type;
+
+/// Which values are binary: none, all, or a flag for each.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Formats(pub Vec<bool>);
+
+impl Formats {
+    #[must_use]
+    pub fn is_binary(&self, index: usize) -> bool {
+        self.0.get(if self.0.len() == 1 { 0 } else { index }) == Some(&true)
+    }
+
+    #[must_use]
+    pub const fn fits(&self, count: usize) -> bool {
+        self.0.len() <= 1 || self.0.len() == count
+    }
+}
+
+/// How a session wants its text.
+#[derive(Clone, Copy, Debug)]
+pub struct Style {
+    pub zone: Zone,
+    pub extra_float_digits: i8,
+}
+
+impl Style {
+    fn changes(self, of: &Type) -> bool {
+        match *types::element(of).unwrap_or(of) {
+            Type::TIMESTAMPTZ => self.zone != Zone::default(),
+            Type::FLOAT4 | Type::FLOAT8 => self.extra_float_digits <= 0,
+            _ => false,
+        }
+    }
+
+    /// `None` where the text stays.
+    fn apply(self, of: &Type, text: &str) -> Option<String> {
+        match *of {
+            Type::TIMESTAMPTZ => time::in_zone(text, self.zone),
+            Type::FLOAT4 => rounded(text.parse::<f32>().ok()?.into(), 6 + self.extra_float_digits),
+            Type::FLOAT8 => rounded(text.parse().ok()?, 15 + self.extra_float_digits),
+            _ => {
+                let element = types::element(of)?;
+                let mut array = array::Array::from_text(text)?;
+                for value in array.elements.iter_mut().flatten() {
+                    *value = self.apply(element, value).unwrap_or_else(|| value.clone());
+                }
+                Some(array.to_text())
+            }
+        }
+    }
+}
+
+/// As C's `%g`.
+fn rounded(number: f64, digits: i8) -> Option<String> {
+    let digits = i32::from(digits.max(1));
+    let scientific = format!("{number:.*e}", digits as usize - 1);
+    let (mantissa, exponent) = scientific.split_once('e')?;
+    let exponent: i32 = exponent.parse().ok()?;
+    let trimmed = |text: &str| {
+        if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.') } else { text }.to_owned()
+    };
+    Some(if (-4..digits).contains(&exponent) {
+        trimmed(&format!("{number:.*}", (digits - 1 - exponent) as usize))
+    } else {
+        format!("{}e{exponent:+03}", trimmed(mantissa))
+    })
+}
+
+/// Turns rows into what a client asked for.
+pub struct Presenter {
+    style: Style,
+    /// The columns that change: the place, the type, and whether it is binary.
+    columns: Vec<(usize, Type, bool)>,
+}
+
+impl Presenter {
+    /// # Errors
+    /// A type has no binary form here.
+    pub fn new(fields: &[Field], formats: &Formats, style: Style) -> Result<Self> {
+        let mut columns = Vec::new();
+        for (index, field) in fields.iter().enumerate() {
+            if formats.is_binary(index) {
+                columns.push((index, binary::with_form(field.type_oid)?, true));
+            } else if let Some(of) = Type::from_oid(field.type_oid).filter(|of| style.changes(of)) {
+                columns.push((index, of, false));
+            }
+        }
+        Ok(Self { style, columns })
+    }
+
+    /// # Errors
+    /// A value is not of its column's type.
+    pub fn present(&self, row: &mut Values) -> Result {
+        for (index, of, is_binary) in &self.columns {
+            let Some(Some(value)) = row.get_mut(*index) else { continue };
+            let text = utf8(value)?;
+            if *is_binary {
+                *value = binary::from_text(of, text)?.into();
+            } else if let Some(styled) = self.style.apply(of, text) {
+                *value = Bytes::from(styled);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// # Errors
+/// It is not UTF-8, or has a zero byte, as no text of PostgreSQL's has.
+pub fn utf8(bytes: &[u8]) -> Result<&str> {
+    let text = std::str::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
+    text.ok_or_else(|| SqlError::new("22021", "invalid byte sequence for encoding \"UTF8\""))
+}

@@ -1,0 +1,113 @@
+//! The schema `untorn`. `SHOW NAME` and `SELECT * FROM untorn.name` are one definition.
+
+mod replica;
+mod streams;
+pub mod transactions;
+
+use super::daemon::Daemon;
+use super::database::Values;
+use super::engine::{Field, View};
+use super::error::Result;
+use super::values::types::{Type, field};
+use crate::postgres::timestamp;
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use std::sync::Arc;
+
+type Columns = &'static [(&'static str, Type)];
+type Read = for<'a> fn(&'a Daemon) -> BoxFuture<'a, Result<Vec<Values>>>;
+
+const COMMANDS: Columns = &[
+    ("at", Type::TIMESTAMPTZ),
+    ("who", Type::TEXT),
+    ("command", Type::TEXT),
+    ("subject", Type::TEXT),
+    ("outcome", Type::TEXT),
+    ("result", Type::TEXT),
+];
+
+const CONFIG: Columns = &[("key", Type::TEXT), ("value", Type::TEXT), ("is_default", Type::BOOL)];
+
+const VIEWS: [(&str, Columns, Read); 7] = [
+    ("commands", COMMANDS, |daemon| std::future::ready(Ok(commands(daemon))).boxed()),
+    ("config", CONFIG, |daemon| std::future::ready(Ok(config(daemon))).boxed()),
+    ("log", replica::LOG, |daemon| replica::log(daemon).boxed()),
+    ("streams", streams::COLUMNS, |daemon| streams::rows(daemon).boxed()),
+    ("tables", replica::TABLES, |daemon| std::future::ready(replica::tables(daemon)).boxed()),
+    ("tablets", replica::TABLETS, |daemon| replica::tablets(daemon).boxed()),
+    ("transactions", transactions::COLUMNS, |daemon| transactions::waiting(daemon).boxed()),
+];
+
+struct Defined {
+    name: &'static str,
+    columns: Columns,
+    read: Read,
+    daemon: Arc<Daemon>,
+}
+
+pub fn all(daemon: &Arc<Daemon>) -> Vec<Arc<dyn View>> {
+    VIEWS.map(|(name, columns, read)| Arc::new(Defined { name, columns, read, daemon: Arc::clone(daemon) }) as _).into()
+}
+
+#[async_trait]
+impl View for Defined {
+    fn name(&self) -> &str {
+        self.name
+    }
+
+    fn fields(&self) -> Vec<Field> {
+        fields(self.columns)
+    }
+
+    async fn rows(&self) -> Result<Vec<Values>> {
+        (self.read)(&self.daemon).await
+    }
+}
+
+fn fields(columns: Columns) -> Vec<Field> {
+    columns.iter().map(|(name, of)| field(name, of)).collect()
+}
+
+fn cell(value: impl ToString) -> Option<Bytes> {
+    Some(value.to_string().into())
+}
+
+fn flag(value: bool) -> Option<Bytes> {
+    cell(if value { "t" } else { "f" })
+}
+
+/// To the millisecond.
+fn seconds(value: f64) -> Option<Bytes> {
+    cell((value * 1e3).round() / 1e3)
+}
+
+fn moment(micros: u64) -> Option<Bytes> {
+    cell(timestamp::utc(micros).replace(" UTC", "+00"))
+}
+
+fn commands(daemon: &Daemon) -> Vec<Values> {
+    let rows = daemon.journal.entries().into_iter().map(|entry| {
+        let (outcome, result) = entry.outcome.map_or_else(|error| ("failed", error.message), |result| ("done", result));
+        vec![
+            moment(entry.at_micros),
+            cell(entry.who),
+            cell(entry.tag),
+            cell(entry.subject),
+            cell(outcome),
+            cell(result),
+        ]
+    });
+    rows.collect()
+}
+
+/// What is set, then the default of each other key that stands in no array.
+fn config(daemon: &Daemon) -> Vec<Values> {
+    let set = daemon.keys.iter().map(|(key, value)| vec![cell(key), cell(value), flag(false)]);
+    let others = crate::config::keys::KEYS.iter().filter(|key| {
+        let is_a_daemons = !key.path.contains("[]") && !key.path.starts_with("tablet.");
+        is_a_daemons && !key.default.starts_with("required") && !daemon.keys.iter().any(|(set, _)| set == key.path)
+    });
+    set.chain(others.map(|key| vec![cell(key.path), cell(key.default), flag(true)])).collect()
+}

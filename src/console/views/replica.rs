@@ -1,0 +1,82 @@
+//! `untorn.log`, `untorn.tablets` and `untorn.tables`.
+
+use super::{Columns, cell, flag, moment, seconds};
+use crate::console::daemon::Daemon;
+use crate::console::database::Values;
+use crate::console::error::Result;
+use crate::console::values::types::Type;
+use crate::record::HybridTime;
+
+pub const LOG: Columns = &[
+    ("role", Type::TEXT),
+    ("ready", Type::BOOL),
+    ("epoch", Type::NUMERIC),
+    ("position", Type::NUMERIC),
+    ("safe_time", Type::NUMERIC),
+    ("safe_at", Type::TIMESTAMPTZ),
+    ("lag_seconds", Type::FLOAT8),
+    ("held_by", Type::TEXT),
+    ("pending", Type::INT8),
+    ("waiting_to_commit", Type::INT8),
+    ("committed_not_applied", Type::INT8),
+    ("trouble", Type::TEXT),
+];
+
+pub async fn log(daemon: &Daemon) -> Result<Vec<Values>> {
+    let status = daemon.inspect.status().await;
+    let (position, trouble) = match daemon.applier() {
+        Ok(applier) => (applier.query(|log, _| log.durable().0).await.ok(), applier.log_stall().map(|(_, why)| why)),
+        Err(elsewhere) => (None, Some(elsewhere.message)),
+    };
+    // Without a source it is the highest that there is.
+    let safe_time = status.safe_time.filter(|time| *time < HybridTime::MAX);
+    Ok(vec![vec![
+        cell(status.role.word()),
+        flag(status.ready),
+        cell(status.epoch.0),
+        position.and_then(cell),
+        safe_time.and_then(cell),
+        safe_time.and_then(|time| moment(time.micros())),
+        seconds(status.safe_time_lag_seconds),
+        status.held_by.and_then(cell),
+        cell(status.transactions.pending),
+        cell(status.transactions.waiting_to_commit),
+        cell(status.transactions.committed_not_applied),
+        trouble.and_then(cell),
+    ]])
+}
+
+pub const TABLETS: Columns = &[
+    ("name", Type::TEXT),
+    ("state", Type::TEXT),
+    ("cause", Type::TEXT),
+    ("provisional_records", Type::INT8),
+    ("provisional_bytes", Type::INT8),
+    ("disk_bytes", Type::INT8),
+];
+
+pub async fn tablets(daemon: &Daemon) -> Result<Vec<Values>> {
+    let applier = daemon.applier()?;
+    let holds = applier.holds();
+    let rows = applier.tablet_stats().await.into_iter().map(|(name, stats)| {
+        let hold = holds.iter().find(|hold| hold.tablet == name);
+        let state = match (hold, &stats) {
+            (Some(hold), _) if hold.stopped => "stopped",
+            (Some(_), _) => "waiting",
+            (None, None) => "silent",
+            (None, Some(_)) => "running",
+        };
+        let numbers =
+            stats.map(|stats| [stats.provisional_records, stats.provisional_bytes, stats.disk_bytes].map(cell));
+        [[cell(name), cell(state), hold.and_then(|hold| cell(&hold.cause))], numbers.unwrap_or_default()].concat()
+    });
+    Ok(rows.collect())
+}
+
+pub const TABLES: Columns = &[("schema", Type::TEXT), ("name", Type::TEXT), ("is_local", Type::BOOL)];
+
+pub fn tables(daemon: &Daemon) -> Result<Vec<Values>> {
+    let mut tables = daemon.database()?.tables()?;
+    tables.sort_by(|one, other| (&one.schema, &one.name).cmp(&(&other.schema, &other.name)));
+    Ok(tables.iter().map(|table| vec![cell(&table.schema), cell(&table.name), flag(table.is_local)]).collect())
+}

@@ -1,0 +1,139 @@
+//! A session's replies as messages.
+
+use crate::console::engine::Field;
+use crate::console::error::{Result, SqlError};
+use crate::console::session::{Client, Protocol, Reply};
+use crate::console::values::{Formats, copy, types};
+use crate::limits::{CONSOLE_BUFFER_BYTES, CONSOLE_IDLE_BUFFER_BYTES, CONSOLE_STALL};
+use async_trait::async_trait;
+use bytes::{BufMut, BytesMut};
+use pgwire::messages::Message;
+use pgwire::messages::copy::{CopyData, CopyDone, CopyOutResponse};
+use pgwire::messages::data::{FieldDescription, MESSAGE_TYPE_BYTE_DATA_ROW, NoData, RowDescription};
+use pgwire::messages::extendedquery::PortalSuspended;
+use pgwire::messages::response::{
+    CommandComplete, EmptyQueryResponse, ErrorResponse, NoticeResponse, ReadyForQuery, TransactionStatus,
+};
+use pgwire::messages::startup::ParameterStatus;
+use tokio::io::{AsyncWrite, AsyncWriteExt};
+use tokio::time::timeout;
+
+pub trait Writer: AsyncWrite + Unpin + Send {}
+
+impl<W: AsyncWrite + Unpin + Send> Writer for W {}
+
+pub struct Output<W> {
+    io: W,
+    buffer: BytesMut,
+    is_broken: bool,
+}
+
+impl<W: Writer> Output<W> {
+    pub fn new(io: W) -> Self {
+        Self { io, buffer: BytesMut::new(), is_broken: false }
+    }
+
+    pub fn put(&mut self, message: &impl Message) {
+        if let Err(error) = message.encode(&mut self.buffer) {
+            tracing::warn!(%error, "an answer of the console does not fit into a message; its connection ends");
+            self.is_broken = true;
+        }
+    }
+
+    pub fn describe(&mut self, fields: Option<&[Field]>, formats: &Formats) {
+        let Some(fields) = fields else { return self.put(&NoData::new()) };
+        let described = fields.iter().enumerate().map(|(index, Field { name, type_oid, type_modifier })| {
+            let format = formats.is_binary(index).into();
+            FieldDescription::new(terminable(name), 0, 0, *type_oid, types::size(*type_oid), *type_modifier, format)
+        });
+        self.put(&RowDescription::new(described.collect()));
+    }
+
+    /// Tells why the connection ends, if there is a reason, and ends it.
+    pub async fn close(&mut self, why: Option<&SqlError>) {
+        if let Some(error) = why {
+            self.put(&ErrorResponse::new(told("FATAL", error)));
+        }
+        if self.flush().await.is_ok() {
+            let _ = timeout(CONSOLE_STALL, self.io.shutdown()).await;
+        }
+    }
+
+    /// Gives back what a large answer has needed.
+    pub fn rest(&mut self) {
+        if self.buffer.is_empty() && self.buffer.try_reclaim(CONSOLE_IDLE_BUFFER_BYTES) {
+            self.buffer = BytesMut::new();
+        }
+    }
+
+    /// Written in place: pgwire's message would be a second copy of each row.
+    fn row(&mut self, values: &[Option<bytes::Bytes>]) {
+        let bytes: usize = values.iter().map(|value| 4 + value.as_ref().map_or(0, |value| value.len())).sum();
+        self.is_broken |= i32::try_from(6 + bytes).is_err();
+        self.buffer.put_u8(MESSAGE_TYPE_BYTE_DATA_ROW);
+        self.buffer.put_u32(6_u32.wrapping_add(bytes as u32));
+        copy::tuple(values, &mut self.buffer);
+    }
+}
+
+#[async_trait]
+impl<W: Writer> Client for Output<W> {
+    fn protocol(&self) -> Protocol {
+        Protocol::Postgres
+    }
+
+    fn push(&mut self, reply: Reply<'_>) {
+        match reply {
+            Reply::Starting { .. } => {}
+            Reply::Fields(fields, formats) => self.describe(Some(fields), formats),
+            Reply::Row(values) => self.row(values),
+            Reply::CopyBegins { columns, is_binary } => {
+                self.put(&CopyOutResponse::new(is_binary.into(), columns as i16, vec![is_binary.into(); columns]));
+            }
+            Reply::CopyData(data) => self.put(&CopyData::new(data.into())),
+            Reply::CopyEnds => self.put(&CopyDone::new()),
+            Reply::Complete(tag) => self.put(&CommandComplete::new(tag.into())),
+            Reply::Suspended => self.put(&PortalSuspended::new()),
+            Reply::Empty => self.put(&EmptyQueryResponse::new()),
+            Reply::Notice(severity, notice) => self.put(&NoticeResponse::new(told(severity, notice))),
+            Reply::Error(error) => self.put(&ErrorResponse::new(told("ERROR", error))),
+            Reply::Setting(name, value) => self.put(&ParameterStatus::new(name.into(), terminable(value))),
+            Reply::Ready(letter) => self.put(&ReadyForQuery::new(match letter {
+                b'T' => TransactionStatus::Transaction,
+                b'E' => TransactionStatus::Error,
+                _ => TransactionStatus::Idle,
+            })),
+        }
+    }
+
+    fn is_full(&self) -> bool {
+        self.buffer.len() >= CONSOLE_BUFFER_BYTES
+    }
+
+    async fn flush(&mut self) -> Result {
+        while !self.is_broken && !self.buffer.is_empty() {
+            self.is_broken = !matches!(timeout(CONSOLE_STALL, self.io.write_buf(&mut self.buffer)).await, Ok(Ok(1..)));
+        }
+        self.is_broken = self.is_broken || !matches!(timeout(CONSOLE_STALL, self.io.flush()).await, Ok(Ok(())));
+        if self.is_broken { Err(SqlError::new("08006", "the client is gone, or takes no answers")) } else { Ok(()) }
+    }
+}
+
+fn told(severity: &str, error: &SqlError) -> Vec<(u8, String)> {
+    let position = error.position.map(|position| position.to_string());
+    let fields = [
+        (b'S', Some(severity)),
+        (b'V', Some(severity)),
+        (b'C', Some(error.code)),
+        (b'M', Some(&*error.message)),
+        (b'D', error.detail.as_deref()),
+        (b'H', error.hint.as_deref()),
+        (b'P', position.as_deref()),
+    ];
+    fields.into_iter().filter_map(|(kind, text)| Some((kind, terminable(text?)))).collect()
+}
+
+/// A zero byte would end the string early, and the rest be taken for what follows.
+fn terminable(text: &str) -> String {
+    text.replace('\0', "\\0")
+}

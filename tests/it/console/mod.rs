@@ -1,0 +1,69 @@
+//! The console of a real daemon, as its clients see it.
+
+mod access;
+mod bad_input;
+mod http;
+mod operators;
+mod raw;
+mod steps;
+mod values;
+
+use crate::support::daemon::{Daemon, free_port};
+use crate::support::postgres::program;
+use raw::Raw;
+use std::process::Command;
+use tokio_postgres::{Client, NoTls};
+
+struct Console {
+    daemon: Daemon,
+    port: u16,
+    http: u16,
+}
+
+impl Console {
+    /// Without a source.
+    async fn start() -> Self {
+        Self::start_with("").await
+    }
+
+    /// `more` follows the addresses in `[console]`.
+    async fn start_with(more: &str) -> Self {
+        let (port, http) = (free_port(), free_port());
+        let mut daemon =
+            Daemon::new(&format!("[console]\nlisten = '127.0.0.1:{port}'\nhttp = '127.0.0.1:{http}'\n{more}"));
+        daemon.start();
+        daemon.until_ready().await;
+        Self { daemon, port, http }
+    }
+
+    fn raw(&self) -> Raw {
+        Raw::session(self.port)
+    }
+
+    async fn connect(&self, keys: &str) -> Result<Client, tokio_postgres::Error> {
+        let (client, connection) =
+            tokio_postgres::connect(&format!("host=127.0.0.1 port={} {keys}", self.port), NoTls).await?;
+        tokio::spawn(connection);
+        Ok(client)
+    }
+
+    /// What psql prints of these commands, errors last.
+    fn psql(&self, keys: &str, commands: &[&str]) -> String {
+        let mut psql = Command::new(program("psql"));
+        psql.env_clear().arg("-XAtw").arg(format!("host=127.0.0.1 port={} user=ada {keys}", self.port));
+        let output = psql.args(commands.iter().flat_map(|command| ["-c", command])).output().unwrap();
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+    }
+
+    fn audited(&self, words: &[&str]) -> bool {
+        self.daemon
+            .log()
+            .lines()
+            .any(|line| line.contains("untorn::audit") && words.iter().all(|word| line.contains(word)))
+    }
+}
+
+fn code<T>(result: Result<T, tokio_postgres::Error>) -> String {
+    let error = result.err().expect("it fails");
+    error.code().unwrap_or_else(|| panic!("{error:?}")).code().to_owned()
+}

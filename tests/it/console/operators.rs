@@ -1,0 +1,60 @@
+//! The daemon's state as views, and the operators' commands.
+
+use super::{Console, code};
+use crate::support::daemon::source_tablet;
+use crate::support::postgres::{Postgres, execute};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_operator_sees_why_a_transaction_waits_and_has_a_table_copied_again() {
+    let servers = [Postgres::start().await, Postgres::start().await];
+    let mut sections = "[source]\nkind = 'postgres'\n".to_owned();
+    for (server, name) in servers.iter().zip(["a", "b"]) {
+        server.execute("CREATE TABLE t (id text PRIMARY KEY); CREATE PUBLICATION untorn FOR ALL TABLES").await;
+        sections += &source_tablet(name, &server.url("postgres").replacen('@', ":hunter2@", 1));
+    }
+    let console = Console::start_with(&sections).await;
+    let client = console.connect("user=ada").await.unwrap();
+    for view in ["streams", "transactions", "tablets", "log", "config", "commands"] {
+        let mut columns = Vec::new();
+        for statement in [format!("SHOW {view}"), format!("SELECT * FROM untorn.{view}")] {
+            let prepared = client.prepare(&statement).await.unwrap();
+            columns.push(
+                prepared
+                    .columns()
+                    .iter()
+                    .map(|column| (column.name().to_owned(), column.type_().clone()))
+                    .collect::<Vec<_>>(),
+            );
+            // In binary, which proves every value to be of its column's type.
+            client.query(&prepared, &[]).await.unwrap();
+        }
+        assert_eq!(columns[0], columns[1]);
+    }
+    let streams = console.psql("", &["SHOW STREAMS"]);
+    assert!(streams.starts_with("a|running|") && streams.contains("\nb|running|"), "{streams}");
+    let config = console.psql("", &["SHOW CONFIG"]);
+    assert!(config.contains("source.tablets[1].slot|b|f\n") && config.contains("memory_budget|512MiB|t\n"), "{config}");
+    assert!(!config.contains("hunter2"), "{config}");
+
+    servers[0].execute("BEGIN; INSERT INTO t VALUES ('a'); PREPARE TRANSACTION 'order-1'").await;
+    // Whether the other server takes part is not known while it holds back what it has written.
+    servers[1].signal_walsender("b", "STOP").await;
+    servers[1].execute("INSERT INTO t VALUES ('b')").await;
+    servers[0].execute("COMMIT PREPARED 'order-1'").await;
+    for statement in ["SHOW TRANSACTIONS", "EXPLAIN TRANSACTION 'order-1'"] {
+        let waits = |told: &String| told.contains("|order-1|WAITING_TO_COMMIT|") && told.contains("|b|");
+        console.daemon.until(statement, || Some(console.psql("", &[statement])).filter(waits)).await;
+    }
+    servers[1].signal_walsender("b", "CONT").await;
+    assert_eq!(code(client.batch_execute("EXPLAIN TRANSACTION 'none'").await), "42704");
+
+    let told = console.psql("", &["BEGIN", "RECOPY SERVER b TABLE t", "COMMIT"]);
+    assert_eq!(told, "BEGIN\nRECOPY\nCOMMIT\nNOTICE:  to be copied again: public.t of b\n");
+    assert_eq!(code(client.batch_execute("RECOPY SERVER c").await), "22023");
+    let commands = execute(&client, "SHOW COMMANDS").await;
+    assert!(
+        commands[0].contains("|RECOPY|b public.t|done|") && commands[1].contains("|RECOPY|c|failed|"),
+        "{commands:?}"
+    );
+    assert!(console.audited(&["recopy", "public.t of b", "done"]));
+}

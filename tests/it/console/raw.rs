@@ -1,0 +1,136 @@
+//! A client that sends any bytes, and writes each message that comes as a word.
+
+use crate::support::daemon::PATIENCE;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+pub struct Raw {
+    pub tcp: TcpStream,
+    /// The body of its BackendKeyData.
+    key: Vec<u8>,
+}
+
+pub fn message(kind: u8, parts: &[&[u8]]) -> Vec<u8> {
+    [&[kind], &*packet(&parts.concat())].concat()
+}
+
+pub fn packet(body: &[u8]) -> Vec<u8> {
+    [&(body.len() as u32 + 4).to_be_bytes(), body].concat()
+}
+
+/// `parameters` with a zero byte after each name and value.
+pub fn startup(parameters: &str) -> Vec<u8> {
+    packet(format!("\0\x03\0\0{parameters}\0").as_bytes())
+}
+
+pub fn query(text: &str) -> Vec<u8> {
+    message(b'Q', &[text.as_bytes(), b"\0"])
+}
+
+pub fn parse(name: &str, text: &str) -> Vec<u8> {
+    message(b'P', &[format!("{name}\0{text}\0\0\0").as_bytes()])
+}
+
+pub fn bind(portal: &str, statement: &str) -> Vec<u8> {
+    message(b'B', &[format!("{portal}\0{statement}\0").as_bytes(), &[0; 6]])
+}
+
+pub fn execute(portal: &str, most: u32) -> Vec<u8> {
+    message(b'E', &[portal.as_bytes(), b"\0", &most.to_be_bytes()])
+}
+
+/// Parse, Bind and Execute.
+pub fn run(text: &str) -> Vec<u8> {
+    [parse("", text), bind("", ""), execute("", 0)].concat()
+}
+
+pub fn sync() -> Vec<u8> {
+    message(b'S', &[])
+}
+
+impl Raw {
+    pub fn connect(port: u16) -> Self {
+        let tcp = TcpStream::connect(("127.0.0.1", port)).unwrap();
+        tcp.set_read_timeout(Some(PATIENCE)).unwrap();
+        tcp.set_nodelay(true).unwrap();
+        Self { tcp, key: Vec::new() }
+    }
+
+    pub fn session(port: u16) -> Self {
+        let mut raw = Self::connect(port);
+        let greeting = raw.ask(&startup("user\0ada\0"));
+        assert!(greeting.ends_with("K <I>"), "{greeting}");
+        raw
+    }
+
+    pub fn send(&mut self, bytes: &[u8]) {
+        self.tcp.write_all(bytes).unwrap();
+    }
+
+    /// What comes up to the next ReadyForQuery, or the end.
+    pub fn ask(&mut self, bytes: &[u8]) -> String {
+        self.send(bytes);
+        let mut words = vec![self.word()];
+        while words.last().is_some_and(|word| !word.starts_with('<')) {
+            words.push(self.word());
+        }
+        words.join(" ")
+    }
+
+    /// Sends each string, and compares what comes.
+    #[track_caller]
+    pub fn holds(&mut self, steps: &[(&str, &str)]) {
+        for (text, expected) in steps {
+            assert_eq!(self.ask(&query(text)), *expected, "{text:.200}");
+        }
+    }
+
+    /// The same for messages that are sent together, and a Sync.
+    #[track_caller]
+    pub fn pipes(&mut self, messages: &[Vec<u8>], expected: &str) {
+        assert_eq!(self.ask(&[messages.concat(), sync()].concat()), expected);
+    }
+
+    /// Asks from another connection that its statement end; returns when that was heard.
+    pub fn cancel(&self, is_entitled: bool) {
+        let mut request = packet(&[&80_877_102_u32.to_be_bytes(), &*self.key].concat());
+        request[15] ^= u8::from(!is_entitled);
+        assert_eq!(Self::connect(self.tcp.peer_addr().unwrap().port()).ask(&request), "<closed>");
+    }
+
+    /// A tag as it is, `!CODE` for an error, `?CODE` for a notice, `(a|b)` for a row, `name=value`, `<I>`; else the message's letter.
+    pub fn word(&mut self) -> String {
+        let mut head = [0; 5];
+        if let Err(error) = self.tcp.read_exact(&mut head) {
+            assert_ne!(error.kind(), std::io::ErrorKind::WouldBlock, "no answer comes");
+            return "<closed>".into();
+        }
+        let mut body = vec![0; u32::from_be_bytes(head[1..].try_into().unwrap()) as usize - 4];
+        self.tcp.read_exact(&mut body).unwrap();
+        let text = String::from_utf8_lossy(&body).into_owned();
+        let code = || text.split('\0').find_map(|field| field.strip_prefix('C')).unwrap();
+        match head[0] {
+            b'C' => text.trim_end_matches('\0').into(),
+            b'E' => format!("!{}", code()),
+            b'N' => format!("?{}", code()),
+            b'S' => text.replacen('\0', "=", 1).replace('\0', ""),
+            b'Z' => format!("<{text}>"),
+            b'D' => format!("({})", cells(&body[2..]).join("|")),
+            b'd' => format!("{text:?}"),
+            letter => {
+                if letter == b'K' {
+                    self.key = body;
+                }
+                char::from(letter).into()
+            }
+        }
+    }
+}
+
+fn cells(mut rest: &[u8]) -> Vec<String> {
+    let cell = || {
+        let length = usize::try_from(i32::from_be_bytes(rest.split_off(..4)?.try_into().unwrap()));
+        Some(length.map_or("NULL".into(), |length| String::from_utf8_lossy(rest.split_off(..length).unwrap()).into()))
+    };
+    std::iter::from_fn(cell).collect()
+}

@@ -1,0 +1,84 @@
+//! Binary forms and time zones, beside a PostgreSQL server's.
+
+use crate::support::postgres::{Postgres, execute};
+use tokio_postgres::types::{FromSql, Type};
+use untorn::console::values::{Formats, Presenter, Style, Zone, binary, types};
+
+const VALUES: &[(&str, &[&str])] = &[
+    ("bool", &["t", "f"]),
+    ("int2", &["-32768"]),
+    ("int4", &["7"]),
+    ("int8", &["9223372036854775807"]),
+    ("oid", &["4294967295"]),
+    ("float4", &["1.1", "-Infinity"]),
+    ("float8", &["0.1", "3", "NaN"]),
+    (
+        "numeric",
+        &["0", "0.00", "-1.5", "10000", "0.00001230", "12345678901234567890.000100", "1e40", "NaN", "-Infinity"],
+    ),
+    ("text", &["", "é"]),
+    ("\"char\"", &["r", ""]),
+    ("json", &[r#"{"a":  1}"#]),
+    ("jsonb", &[r#"{"a":  1}"#]),
+    ("bytea", &["", "\\x00ff"]),
+    ("uuid", &["a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11"]),
+    ("date", &["2026-12-23", "0044-03-15 BC", "5874897-12-31", "infinity"]),
+    ("time", &["00:00:00", "24:00:00", "12:34:56.789"]),
+    ("timetz", &["12:34:56+05:30", "01:00:00-10"]),
+    ("timestamp", &["1999-12-31 23:59:59.999999", "0001-01-01 BC", "294276-12-31 23:59:59", "-infinity"]),
+    ("timestamptz", &["2026-12-23 08:40:11.5+01", "0044-03-15 12:00+00 BC"]),
+    ("interval", &["0", "1 year 2 mons 3 days 04:05:06.7", "-1 mon 1 day -00:00:01", "-1 day 1000:00:00"]),
+    ("inet", &["192.0.2.1", "2001:db8::/64"]),
+    ("cidr", &["192.0.2.1/32"]),
+    ("pg_lsn", &["16/B374D848"]),
+    ("int4[]", &["{}", "{1,NULL}", "{{1,2},{3,4}}", "[0:1]={1,2}"]),
+    ("text[]", &[r#"{"a b","","NULL",NULL,"\"\\{,}"}"#]),
+    ("numeric[]", &["{1.50,NaN}"]),
+    ("timestamptz[]", &[r#"{"2026-01-01 00:00+00"}"#]),
+    ("bytea[]", &[r#"{"\\x01"}"#]),
+];
+
+struct Binary(Vec<u8>);
+
+impl FromSql<'_> for Binary {
+    fn from_sql(_: &Type, raw: &[u8]) -> Result<Self, Box<dyn std::error::Error + Sync + Send>> {
+        Ok(Self(raw.into()))
+    }
+
+    fn accepts(_: &Type) -> bool {
+        true
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn values_are_written_and_read_as_postgresql_does() {
+    let server = Postgres::start().await;
+    let client = server.connect().await;
+    execute(&client, "SET TimeZone = UTC").await;
+    for (name, value) in VALUES.iter().flat_map(|(name, values)| values.iter().map(move |value| (name, value))) {
+        let select = format!("SELECT '{value}'::{name}");
+        let (text, row) = (execute(&client, &select).await.remove(0), client.query_one(&select, &[]).await.unwrap());
+        let (of, Binary(bytes)) = (row.columns()[0].type_(), row.get(0));
+        assert_eq!(binary::from_text(of, &text).as_ref(), Ok(&bytes), "{select}");
+        assert_eq!(binary::to_text(of, &bytes), Ok(text), "{select}");
+    }
+
+    let times =
+        ["2026-03-29 00:59:59+00", "2026-03-29 01:00+00", "1880-01-01 00:00+00", "2500-07-01 00:00+00", "infinity"];
+    let mut values = times.map(|time| (format!("'{time}'::timestamptz"), Type::TIMESTAMPTZ)).to_vec();
+    values.push(("'{2026-01-01T00:00Z,NULL}'::timestamptz[]".into(), Type::TIMESTAMPTZ_ARRAY));
+    values.extend(
+        ["0.30000000000000004", "1e15", "0.00001234", "100", "NaN"]
+            .map(|number| (format!("'{number}'::float8"), Type::FLOAT8)),
+    );
+    for zone in ["Europe/Berlin", "america/st_johns", "GMT-02:00", "-8"] {
+        let style = Style { zone: Zone::named(zone).unwrap().0, extra_float_digits: 0 };
+        for (value, of) in &values {
+            let plain = execute(&client, &format!("SELECT {value}")).await.remove(0);
+            let styled = format!("SET LOCAL TimeZone = '{zone}'; SET LOCAL extra_float_digits = 0; SELECT {value}");
+            let mut row = vec![Some(plain.into())];
+            Presenter::new(&[types::field("a", of)], &Formats::default(), style).unwrap().present(&mut row).unwrap();
+            assert_eq!(row, [Some(execute(&client, &styled).await.remove(0).into())], "{styled}");
+        }
+    }
+}
