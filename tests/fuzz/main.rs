@@ -8,6 +8,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a property that does not hold is a finding")]
 
 mod configuration;
+mod console;
 mod formats;
 mod pgoutput;
 mod records;
@@ -41,6 +42,9 @@ const TARGETS: &[Target] = &[
     Target { name: "admin_service", run: services::admin, seeds: services::admin_calls },
     Target { name: "configuration", run: configuration::file, seeds: configuration::files },
     Target { name: "addresses", run: configuration::address, seeds: configuration::addresses },
+    Target { name: "console_connection", run: console::connection, seeds: console::connections },
+    Target { name: "console_text", run: console::text, seeds: console::texts },
+    Target { name: "console_value", run: console::value, seeds: console::values },
 ];
 
 static CHOSEN: OnceLock<&Target> = OnceLock::new();

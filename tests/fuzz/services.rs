@@ -148,7 +148,7 @@ pub fn admin(data: &[u8]) {
 }
 
 /// Runs one input on a runtime of its own, whose clock jumps to whatever is waited for.
-fn run(input: impl Future<Output = ()>) {
+pub fn run(input: impl Future<Output = ()>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     runtime.block_on(input);
 }
@@ -162,7 +162,7 @@ fn engine() -> (Engine<MemoryStore>, JoinSet<()>) {
 }
 
 /// A leader over a log in memory. How it decides comes from the input's length, so that both are met.
-async fn applier(data: &[u8]) -> (Applier, JoinSet<()>) {
+pub async fn applier(data: &[u8]) -> (Applier, JoinSet<()>) {
     let (engine, workers) = engine();
     let commit_order = if data.len().is_multiple_of(2) { CommitOrder::CommonClock } else { CommitOrder::Ordered };
     let tablet = NamedTablet { name: "r1".into(), from_key: None, leader: Arc::new(engine) };

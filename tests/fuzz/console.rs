@@ -1,0 +1,107 @@
+//! What the console's clients send: whole connections, statements, values.
+
+use crate::services::{applier, run};
+use std::sync::Arc;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use untorn::access::Peer;
+use untorn::admin::inspected::Inspected;
+use untorn::config::ConsoleConfig;
+use untorn::console::http::request::Request;
+use untorn::console::values::types::Type;
+use untorn::console::values::{Zone, binary};
+use untorn::console::{Console, Door, statement, wire};
+
+const STATEMENTS: [&str; 8] = [
+    "BEGIN ISOLATION LEVEL REPEATABLE READ, READ WRITE; RETRY; COMMIT",
+    "SET LOCAL search_path TO \"$user\", E'a\\'b'; SET TIME ZONE -3.5; SHOW ALL; RESET ALL",
+    "PREPARE p (int, numeric(1, 2)[]) AS SELECT 1 AS a, $x$b$x$; EXECUTE p (1, NULL); DEALLOCATE p",
+    "DECLARE c NO SCROLL CURSOR FOR SHOW CONFIG; FETCH FORWARD 2 FROM c WITH (TIMEOUT = '1s'); CLOSE c",
+    "COPY (SELECT * FROM untorn.log) TO STDOUT WITH (FORMAT csv, HEADER) /* a /* b */ */ -- c",
+    "SUBSCRIBE TO public.t WITH (SNAPSHOT = false, PROGRESS)",
+    "EXPLAIN TRANSACTION 'a'; SKIP 'a'; RECOPY SERVER a TABLE b; TRIM ALL; DISCARD ALL",
+    r#"{"queries": [{"query": "SELECT $1", "params": [1, null]}], "options": {"TimeZone": "GMT-02:00"}}"#,
+];
+
+const VALUES: [(Type, &str); 12] = [
+    (Type::NUMERIC, "-12345.678"),
+    (Type::FLOAT8, "1.5"),
+    (Type::DATE, "0044-03-15 BC"),
+    (Type::TIMETZ, "12:00:00.5+05:30"),
+    (Type::TIMESTAMPTZ, "2026-12-23 08:40:11.5+00"),
+    (Type::INTERVAL, "1 year -2 days +04:05:06"),
+    (Type::UUID, "a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11"),
+    (Type::BYTEA, "\\x00ff"),
+    (Type::INET, "192.0.2.0/24"),
+    (Type::JSONB, "{}"),
+    (Type::TEXT_ARRAY, r#"[0:1][1:1]={{"a\"b"},{NULL}}"#),
+    (Type::NUMERIC_ARRAY, "{1.5,NaN}"),
+];
+
+/// All that a client sends. The connection ends, and what it was told is whole messages.
+pub fn connection(data: &[u8]) {
+    run(async {
+        let (applier, _workers) = applier(data).await;
+        let inspected = Arc::new(Inspected::new(applier.inspector(), false));
+        let console = Console::new(&ConsoleConfig::default(), Door::default(), inspected).unwrap();
+        let (mut client, server) = tokio::io::duplex(data.len() + 4096);
+        client.write_all(data).await.unwrap();
+        client.shutdown().await.unwrap();
+        let mut told = Vec::new();
+        let served = wire::serve_stream(&console, server, Peer::anyone(([127, 0, 0, 1], 1).into()));
+        tokio::join!(served, client.read_to_end(&mut told)).1.unwrap();
+        let mut rest = &told[..];
+        while let Some(([_, length @ ..], _)) = rest.split_first_chunk::<5>() {
+            rest = &rest[1 + u32::from_be_bytes(*length) as usize..];
+        }
+        assert!(rest.is_empty());
+    });
+}
+
+/// Each string in the simple protocol, and one statement in the extended one.
+pub fn connections() -> Vec<Vec<u8>> {
+    let framed = |kind: &[u8], body: &[u8]| [kind, &(body.len() as u32 + 4).to_be_bytes(), body].concat();
+    let startup = framed(b"", b"\0\x03\0\0user\0ada\0options\0-c a.b=c\0\0");
+    let extended = [
+        framed(b"P", b"s\0SHOW LOG\0\0\x01\0\0\0\x17"),
+        framed(b"B", b"p\0s\0\0\x01\0\x01\0\x01\0\0\0\x04\0\0\0\x07\0\x01\0\x01"),
+        framed(b"D", b"Pp\0"),
+        framed(b"E", b"p\0\0\0\0\x01"),
+        framed(b"C", b"Ss\0"),
+        framed(b"S", b""),
+    ];
+    let simple = STATEMENTS.map(|text| framed(b"Q", format!("{text}\0").as_bytes()));
+    simple.into_iter().chain([extended.concat()]).map(|messages| [startup.clone(), messages].concat()).collect()
+}
+
+/// One text, read in every way. An error's position lies in it.
+pub fn text(data: &[u8]) {
+    let _ = Request::read(data);
+    let Ok(text) = std::str::from_utf8(data) else { return };
+    if let Some(position) = statement::parse(text).err().and_then(|error| error.position) {
+        assert!((1..=text.chars().count() + 1).contains(&position));
+    }
+    let _ = Zone::named(text);
+}
+
+pub fn texts() -> Vec<Vec<u8>> {
+    STATEMENTS.into_iter().chain(["<+02>-02", "Europe/Berlin"]).map(Into::into).collect()
+}
+
+/// A type, and a value in either form. A text that was made of bytes comes back from its own.
+pub fn value(data: &[u8]) {
+    let Some((number, bytes)) = data.split_first() else { return };
+    let (of, _) = &VALUES[usize::from(*number) % VALUES.len()];
+    let _ = binary::from_text(of, &String::from_utf8_lossy(bytes));
+    if let Ok(text) = binary::to_text(of, bytes)
+        && let Ok(again) = binary::from_text(of, &text)
+    {
+        assert_eq!(binary::to_text(of, &again), Ok(text));
+    }
+}
+
+pub fn values() -> Vec<Vec<u8>> {
+    let forms = VALUES.iter().zip(0..).flat_map(|((of, text), number)| {
+        [text.as_bytes().to_vec(), binary::from_text(of, text).unwrap()].map(|form| [vec![number], form].concat())
+    });
+    forms.collect()
+}
