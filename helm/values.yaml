@@ -141,6 +141,24 @@ tls:
     # who reaches the port; default: every pod of this namespace
     from: []
 
+# psql and other PostgreSQL tools, HTTP and WebSocket (docs/console.md). Without `secretName` it is open, on the pod's loopback:
+# `kubectl port-forward POD 5433`.
+console:
+  enabled: false
+  port: 5433
+  httpPort: 8080
+  # what all queries together may hold; leave room for it in applier.resources
+  queryMemory: 256MiB
+  # A Secret of type kubernetes.io/tls: with it the console listens beyond the pod. Callers show a certificate of its ca.crt, unless
+  # there are users.
+  secretName: ""
+  # lines of "name" "SCRAM-SHA-256$…": { name: untorn-users, key: users }
+  usersSecret: {}
+  # the roles of users, or of names in certificates: - { identity: grafana, role: operator }
+  access: []
+  # who reaches the ports; default: every pod of this namespace
+  from: []
+
 # OpenShift gives each namespace users of its own, so the 65532 below is left out there. true or false where the cluster is not
 # asked, as by `helm template`.
 openshift: auto

@@ -12,6 +12,7 @@
 {{- end -}}
 {{- end -}}
 {{- include "untorn.metrics.config" (dict "root" . "config" $config) -}}
+{{- include "untorn.console.config" (dict "root" . "config" $config) -}}
 {{- $sources := concat ($config.source.servers | default list) ($config.source.tablets | default list) -}}
 {{- $replicas := concat (($config.replica).servers | default list) (($config.replica).tablets | default list) -}}
 {{- range $sources -}}
@@ -111,6 +112,33 @@
 {{- define "untorn.metrics.config" -}}
 {{- $listen := printf "0.0.0.0:%d" (int .root.Values.metrics.port) -}}
 {{- $_ := set .config "metrics" (dict "listen" $listen "insecure" true) -}}
+{{- end -}}
+
+{{- define "untorn.console.config" -}}
+{{- $values := .root.Values.console | default dict -}}
+{{- if $values.enabled -}}
+{{- if ne (not $values.access) (not (or $values.secretName $values.usersSecret)) -}}
+{{- fail "console: access names who may come in, by secretName or usersSecret; set it and one of them, or none" -}}
+{{- end -}}
+{{- if ne 3 (len (uniq (list (int $values.port) (int $values.httpPort) (int .root.Values.metrics.port)))) -}}
+{{- fail "console: port, httpPort and metrics.port must differ" -}}
+{{- end -}}
+{{- $host := ternary "127.0.0.1" "0.0.0.0" (not $values.secretName) -}}
+{{- $console := dict "listen" (printf "%s:%d" $host (int $values.port)) "http" (printf "%s:%d" $host (int $values.httpPort)) -}}
+{{- $_ := set $console "query_memory" $values.queryMemory -}}
+{{- with $values.access -}}{{- $_ := set $console "access" . -}}{{- end -}}
+{{- if $values.usersSecret -}}{{- $_ := set $console "users_file" "/etc/untorn/console-users/users" -}}{{- end -}}
+{{- if $values.secretName -}}
+{{- $tls := include "untorn.tls.listener" "/etc/untorn/console-tls" | fromYaml -}}
+{{- $_ := set $console "tls" (ternary $tls (omit $tls "client_ca") (not $values.usersSecret)) -}}
+{{- end -}}
+{{- $_ := set .config "console" $console -}}
+{{- end -}}
+{{- end -}}
+
+{{/* Not empty where the console listens beyond its pod. */}}
+{{- define "untorn.console.exposed" -}}
+{{- if and (.Values.console).enabled (.Values.console).secretName -}}true{{- end -}}
 {{- end -}}
 
 {{/* The files of a Secret of type kubernetes.io/tls that is mounted here. */}}

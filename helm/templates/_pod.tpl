@@ -62,6 +62,12 @@ ports:
   - name: admin
     containerPort: 7100
   {{- end }}
+  {{- if and (eq .command "run") (include "untorn.console.exposed" .root) }}
+  - name: console
+    containerPort: {{ .root.Values.console.port }}
+  - name: console-http
+    containerPort: {{ .root.Values.console.httpPort }}
+  {{- end }}
 {{- if .startup }}
 startupProbe:
   httpGet: { path: /livez, port: metrics }
@@ -118,6 +124,16 @@ volumeMounts:
   mountPath: /etc/untorn/admin-tls
   readOnly: true
 {{- end }}
+{{- if include "untorn.console.exposed" .root }}
+- name: {{ .prefix }}console-tls
+  mountPath: /etc/untorn/console-tls
+  readOnly: true
+{{- end }}
+{{- if and (.root.Values.console).enabled (.root.Values.console).usersSecret }}
+- name: {{ .prefix }}console-users
+  mountPath: /etc/untorn/console-users
+  readOnly: true
+{{- end }}
 {{- range $number, $tablet := concat (.root.Values.config.source.servers | default list) (.root.Values.config.source.tablets | default list) }}
 {{- if or .passwordSecret .caSecret .certSecret .tlsSecret }}
 - name: {{ $.prefix }}secret-{{ $number }}
@@ -158,6 +174,19 @@ volumeMounts:
   secret:
     secretName: {{ . }}
     defaultMode: 0440
+{{- end }}
+{{- if include "untorn.console.exposed" .root }}
+- name: {{ .prefix }}console-tls
+  secret:
+    secretName: {{ .root.Values.console.secretName | quote }}
+    defaultMode: 0440
+{{- end }}
+{{- with and (.root.Values.console).enabled (.root.Values.console).usersSecret }}
+- name: {{ $.prefix }}console-users
+  projected:
+    defaultMode: 0440
+    sources:
+      - secret: { name: {{ .name | quote }}, items: [{ key: {{ .key | quote }}, path: users }] }
 {{- end }}
 {{- range $number, $tablet := concat (.root.Values.config.source.servers | default list) (.root.Values.config.source.tablets | default list) }}
 {{- if or .passwordSecret .caSecret .certSecret .tlsSecret }}

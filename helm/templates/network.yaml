@@ -23,6 +23,13 @@ spec:
       ports:
         - { protocol: TCP, port: 7100 }
     {{- end }}
+    {{- if include "untorn.console.exposed" . }}
+    - from:
+        {{- toYaml (default (list (dict "podSelector" dict)) .Values.console.from) | nindent 8 }}
+      ports:
+        - { protocol: TCP, port: {{ .Values.console.port }} }
+        - { protocol: TCP, port: {{ .Values.console.httpPort }} }
+    {{- end }}
   # Ports by number: of a name, some networks take another pod's port that is called the same.
   egress:
     # DNS, also where its pods listen on another port than its service, as on OpenShift.

@@ -27,6 +27,14 @@ spec:
       port: 7100
       targetPort: admin
     {{- end }}
+    {{- if and (eq $part "applier") (include "untorn.console.exposed" $) }}
+    - name: console
+      port: {{ $.Values.console.port }}
+      targetPort: console
+    - name: console-http
+      port: {{ $.Values.console.httpPort }}
+      targetPort: console-http
+    {{- end }}
     {{- if eq $part "tablet" }}
     - name: grpc
       port: 7300

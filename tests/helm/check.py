@@ -45,6 +45,8 @@ def pair():
 
 
 PAIR = pair()
+# What Secrets hold, where untorn looks into it before it starts.
+FILES = PAIR | {"users": '"grafana" "SCRAM-SHA-256$4096:c2FsdA==${0}:{0}"'.format("A" * 43 + "=")}
 
 
 def in_cluster(chart, home, *kinds):
@@ -142,7 +144,7 @@ def configuration(container, manifest, config_maps, untorn, serves):
             for name in files:
                 secret = here / Path(mount["mountPath"]).relative_to("/etc/untorn") / name
                 secret.parent.mkdir(parents=True, exist_ok=True)
-                secret.write_text(PAIR.get(name, "a secret"))
+                secret.write_text(FILES.get(name, "a secret"))
         assert config, f"{container['name']} has no configuration"
         environment = {"PATH": os.environ["PATH"]}
         for variable in container.get("env", []):
@@ -150,10 +152,11 @@ def configuration(container, manifest, config_maps, untorn, serves):
         check = [untorn, "check", "--config", str(here / "untorn.toml")]
         # This machine's folders and ports are not the container's.
         here_only = {"UNTORN__DATA_DIR": str(here / "data")}
-        for section in ("admin", "metrics", "leader", "tablet"):
-            if "listen" in config.get(section, {}):
-                host = config[section]["listen"].rsplit(":", 1)[0]
-                here_only[f"UNTORN__{section.upper()}__LISTEN"] = f"{host}:0"
+        listeners = [(section, "listen") for section in ("admin", "metrics", "leader", "tablet", "console")]
+        for section, key in listeners + [("console", "http")]:
+            if key in config.get(section, {}):
+                host = config[section][key].rsplit(":", 1)[0]
+                here_only[f"UNTORN__{section}__{key}".upper()] = f"{host}:0"
         checked = subprocess.run(check, env=environment | here_only, capture_output=True, text=True)
         assert checked.returncode == 0, f"{container['name']}: {checked.stdout}{checked.stderr}"
         if manifest["kind"] == "StatefulSet":

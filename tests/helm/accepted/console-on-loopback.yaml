@@ -1,0 +1,2 @@
+# The console for kubectl port-forward.
+console: { enabled: true }

@@ -1,0 +1,7 @@
+# The console beyond the pod, with passwords.
+console:
+  enabled: true
+  secretName: console-tls
+  usersSecret: { name: untorn-users, key: userlist.txt }
+  access: [{ identity: grafana, role: operator }]
+  from: [{ namespaceSelector: { matchLabels: { kubernetes.io/metadata.name: monitoring } } }]
