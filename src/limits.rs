@@ -68,7 +68,8 @@ pub const CONSOLE_COMMANDS_KEPT: usize = 100;
 pub const CONSOLE_LOGIN: Duration = Duration::from_secs(10);
 /// How long a client may stand still within a message, or take nothing of an answer. Meanwhile it holds a transaction.
 pub const CONSOLE_STALL: Duration = Duration::from_secs(60);
-/// How long a statement goes on after its client has closed the connection: one may send a write and leave at once.
+/// How long a statement goes on after its client has closed the connection: one may send a write and leave at once. Also how long
+/// a client that is sent away has to read why.
 pub const CONSOLE_ORPHAN: Duration = Duration::from_secs(1);
 /// How long a daemon that stops waits for its sessions' commits and last words; below [`DRAIN_MS`].
 pub const CONSOLE_DRAIN: Duration = Duration::from_secs(2);

@@ -3,7 +3,7 @@
 //! [`wire`] and [`http`] speak the protocols. Each client has a [`session`], which runs the [`statement`]s about itself and about the
 //! daemon, and hands every other to the [`engine`].
 
-mod basic;
+pub mod basic;
 mod commands;
 mod daemon;
 pub mod database;

@@ -16,6 +16,7 @@ use axum::response::Response;
 use futures::stream::{SplitSink, SplitStream};
 use futures::{SinkExt, StreamExt};
 use serde_json::{Value, json};
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::fmt::Display;
 use tokio::time::timeout;
@@ -29,7 +30,8 @@ pub async fn upgrade(State(caller): State<Caller>, headers: HeaderMap, upgrade: 
     upgrade.read_buffer_size(CONSOLE_IDLE_BUFFER_BYTES).on_upgrade(async move |socket| {
         let (sink, stream) = socket.split();
         let mut output = Output { sink, messages: Vec::new(), bytes: 0, columns: Columns::default(), is_broken: false };
-        if let Err(error) = converse(&caller, credentials, Input { stream, early: None }, &mut output).await {
+        if let Err(error) = converse(&caller, credentials, Input { stream, early: VecDeque::new() }, &mut output).await
+        {
             output.push(Reply::Error(&error));
         }
         if output.flush().await.is_ok() {
@@ -72,25 +74,30 @@ async fn converse(caller: &Caller, credentials: Option<Credentials>, mut input: 
 
 struct Input {
     stream: SplitStream<WebSocket>,
-    /// One that came while another ran. Those behind it wait at the kernel.
-    early: Option<Result<Request>>,
+    /// Those that came while another ran, each with its bytes. What is beyond a buffer's worth waits at the kernel.
+    early: VecDeque<(usize, Result<Request>)>,
 }
 
 impl Input {
     /// `None` where the client has left.
-    async fn next(&mut self) -> Option<Result<Request>> {
-        if self.early.is_some() {
-            return self.early.take();
-        }
+    async fn read(&mut self) -> Option<(usize, Result<Request>)> {
         loop {
-            return Some(match self.stream.next().await? {
-                Ok(Message::Text(text)) => Request::read(text.as_bytes()),
-                Ok(Message::Binary(bytes)) => Request::read(&bytes),
+            let bytes = match self.stream.next().await? {
                 Ok(Message::Ping(_) | Message::Pong(_)) => continue,
                 Ok(Message::Close(_)) => return None,
-                Err(error) => Err(malformed(error)),
-            });
+                Ok(message) => message.into_data(),
+                Err(error) => return Some((0, Err(malformed(error)))),
+            };
+            return Some((bytes.len(), Request::read(&bytes)));
         }
+    }
+
+    async fn next(&mut self) -> Option<Result<Request>> {
+        let (_, request) = match self.early.pop_front() {
+            Some(early) => early,
+            None => self.read().await?,
+        };
+        Some(request)
     }
 
     async fn next_statements(&mut self) -> Option<Result<Request>> {
@@ -109,10 +116,10 @@ impl Input {
 
     /// Listens while a request runs.
     async fn watch(&mut self, cancel: &Cancel) -> Infallible {
-        while self.early.is_none() {
-            match self.next().await {
-                Some(Ok(request)) if request.cancel => cancel.ask(),
-                Some(request) => self.early = Some(request),
+        while self.early.iter().map(|early| early.0 + size_of_val(early)).sum::<usize>() < CONSOLE_BUFFER_BYTES {
+            match self.read().await {
+                Some((_, Ok(request))) if request.cancel => cancel.ask(),
+                Some(early) => self.early.push_back(early),
                 None => return cancel.abandon().await,
             }
         }

@@ -41,6 +41,10 @@ impl Shared {
         self.began_micros.store(crate::console::now_micros(), Ordering::Relaxed);
     }
 
+    pub fn has_transaction(&self) -> bool {
+        self.transaction.lock().is_some()
+    }
+
     /// Dropping it rolls it back.
     pub fn take_transaction(&self) -> Option<Arc<dyn Transaction>> {
         self.transaction.lock().take()
@@ -48,7 +52,7 @@ impl Shared {
 
     /// Sets a setting, unless the transaction has relied on it.
     pub fn assign(&self, name: &str, value: Option<&str>, is_local: bool, has_queried: bool) -> Result {
-        let has_read = self.transaction.lock().is_some();
+        let has_read = self.has_transaction();
         let mut settings = self.settings.lock();
         let (name, value) = settings.checked(name, value)?;
         let too_late = match (&*name, &*value) {

@@ -8,7 +8,8 @@ use super::{Client, Protocol, Reply, Session};
 use crate::console::database::Values;
 use crate::console::error::{Result, SqlError};
 use crate::console::statement::{CopyFormat, Fetch};
-use crate::console::values::{Formats, copy};
+use crate::console::values::Formats;
+use crate::console::values::copy::Copier;
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -52,7 +53,7 @@ impl Session {
         }
         let (sink, tag) = if fetch.is_move { (Sink::Nowhere, "MOVE") } else { (Sink::Rows(&presenter), "FETCH") };
         let patience = fetch.timeout.map_or(Patience::ForAny, |timeout| Patience::Until(Instant::now() + timeout));
-        let sent = rows.send(Wanted { count: fetch.count, patience }, &sink, &self.watch, client).await?;
+        let sent = rows.send(Wanted { count: fetch.count, patience }, sink, &self.watch, client).await?;
         self.portals.insert(fetch.cursor.clone(), cursor);
         Ok(format!("{tag} {sent}"))
     }
@@ -71,9 +72,10 @@ impl Session {
         let presenter = self.presenter(fields, &Formats(vec![is_binary]))?;
         let mut rows = self.open_rows(inner, parameters, client).await?;
         client.push(Reply::CopyBegins { columns: fields.len(), is_binary });
-        copy::head(format, fields).into_iter().for_each(|head| client.push(Reply::CopyData(head)));
-        let sent = rows.send(Wanted::ALL, &Sink::Copy(&presenter, format), &self.watch, client).await?;
-        copy::foot(format).into_iter().for_each(|foot| client.push(Reply::CopyData(foot)));
+        let mut copier = Copier::new(format);
+        copier.head(fields).into_iter().for_each(|head| client.push(Reply::CopyData(head)));
+        let sent = rows.send(Wanted::ALL, Sink::Copy(&presenter, &mut copier), &self.watch, client).await?;
+        copier.foot().into_iter().for_each(|foot| client.push(Reply::CopyData(foot)));
         client.push(Reply::CopyEnds);
         Ok(format!("COPY {sent}"))
     }

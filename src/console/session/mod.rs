@@ -25,7 +25,7 @@ use super::values::Formats;
 use crate::metrics::{CONSOLE_ERRORS, CONSOLE_STATEMENTS};
 use context::Shared;
 use interrupt::Watch;
-use machine::{Effect, Event, State, Status};
+use machine::{Effect, Event, State};
 use plan::Plan;
 use portal::Portal;
 use std::collections::BTreeMap;
@@ -80,10 +80,13 @@ impl Session {
 
     /// Ends when a client that is silent from now on has to be sent away, and says why.
     pub fn expiry(&self) -> impl Future<Output = SqlError> + Send + use<> {
-        let (setting, code, why) = match self.state.status {
-            Status::Default => ("idle_session_timeout", "57P05", "idle-session"),
-            _ => ("idle_in_transaction_session_timeout", "25P03", "idle-in-transaction"),
-        };
+        // Some drivers prepare a statement without a Sync, and then wait for the application.
+        let (setting, code, why) =
+            if self.state.readiness() == b'I' && !self.state.has_queried && !self.shared.has_transaction() {
+                ("idle_session_timeout", "57P05", "idle-session")
+            } else {
+                ("idle_in_transaction_session_timeout", "25P03", "idle-in-transaction")
+            };
         let (deadline, stopping) = (self.deadline(setting), self.watch.stopping.clone());
         async move {
             tokio::select! {

@@ -4,8 +4,8 @@ use super::interrupt::{Watch, until};
 use super::{Client, Reply};
 use crate::console::database::Values;
 use crate::console::error::Result;
-use crate::console::statement::CopyFormat;
-use crate::console::values::{Presenter, copy};
+use crate::console::values::Presenter;
+use crate::console::values::copy::Copier;
 use futures::FutureExt;
 use futures::stream::{self, BoxStream, Fuse, StreamExt, TryStreamExt};
 use tokio::time::Instant;
@@ -46,9 +46,9 @@ impl Wanted {
 }
 
 /// What becomes of each row.
-pub(super) enum Sink<'a> {
+pub(super) enum Sink<'a, 'b> {
     Rows(&'a Presenter),
-    Copy(&'a Presenter, &'a CopyFormat),
+    Copy(&'a Presenter, &'a mut Copier<'b>),
     Nowhere,
 }
 
@@ -73,7 +73,7 @@ impl Rows {
     pub async fn send(
         &mut self,
         wanted: Wanted,
-        sink: &Sink<'_>,
+        mut sink: Sink<'_, '_>,
         watch: &Watch,
         client: &mut dyn Client,
     ) -> Result<u64> {
@@ -84,14 +84,14 @@ impl Rows {
                 (self.held, self.is_whole) = (batch.rows.into_iter(), batch.is_whole);
                 continue;
             };
-            match sink {
+            match &mut sink {
                 Sink::Rows(presenter) => {
                     presenter.present(&mut row)?;
                     client.push(Reply::Row(&row));
                 }
-                Sink::Copy(presenter, format) => {
+                Sink::Copy(presenter, copier) => {
                     presenter.present(&mut row)?;
-                    client.push(Reply::CopyData(copy::row(format, &row)));
+                    client.push(Reply::CopyData(copier.row(&row)));
                 }
                 Sink::Nowhere => {}
             }

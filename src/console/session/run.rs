@@ -40,7 +40,7 @@ impl Session {
         }
         let sink = if fields.is_some() { Sink::Rows(&presenter) } else { Sink::Nowhere };
         let count = most.filter(|_| fields.is_some()).unwrap_or(u64::MAX);
-        let sent = rows.send(Wanted { count, ..Wanted::ALL }, &sink, &self.watch, client).await?;
+        let sent = rows.send(Wanted { count, ..Wanted::ALL }, sink, &self.watch, client).await?;
         Ok((sent < count).then(|| rows.tag.clone().unwrap_or_else(|| format!("SELECT {sent}"))))
     }
 

@@ -50,6 +50,9 @@ pub async fn batches(
     table: &Table,
     asked: &Subscribe,
 ) -> Result<BoxStream<'static, Result<Batch>>> {
+    if self::table(context, &asked.table)?.columns != table.columns {
+        return Err(SqlError::new("0A000", "cached plan must not change result type").with_hint("Prepare it again."));
+    }
     let updates = context.database()?.subscribe(table, asked.with_rows).await?;
     let shape = Shape { with_progress: asked.with_progress, columns: table.columns.len() };
     Ok(updates.map_ok(move |update| shape.batch(update)).boxed())

@@ -4,25 +4,39 @@ use crate::console::engine::Field;
 use crate::console::statement::CopyFormat;
 use bytes::{BufMut, Bytes};
 
-/// What comes before the rows, if anything.
-#[must_use]
-pub fn head(format: &CopyFormat, fields: &[Field]) -> Option<Vec<u8>> {
-    match format {
-        CopyFormat::Binary => Some(b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0".into()),
-        CopyFormat::Lines { has_header, .. } => has_header
-            .then(|| row(format, &fields.iter().map(|field| Some(field.name.clone().into())).collect::<Vec<_>>())),
+const SIGNATURE: &[u8] = b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0";
+
+/// Makes the messages of one `COPY`.
+pub struct Copier<'a> {
+    format: &'a CopyFormat,
+    /// Drivers expect it in one message with what follows it.
+    signature: &'static [u8],
+}
+
+impl<'a> Copier<'a> {
+    #[must_use]
+    pub fn new(format: &'a CopyFormat) -> Self {
+        Self { format, signature: if *format == CopyFormat::Binary { SIGNATURE } else { &[] } }
+    }
+
+    /// What comes before the rows, if anything.
+    pub fn head(&mut self, fields: &[Field]) -> Option<Vec<u8>> {
+        let names = fields.iter().map(|field| Some(field.name.clone().into()));
+        matches!(self.format, CopyFormat::Lines { has_header: true, .. }).then(|| self.row(&names.collect::<Vec<_>>()))
+    }
+
+    pub fn row(&mut self, values: &[Option<Bytes>]) -> Vec<u8> {
+        row(self.format, values, std::mem::take(&mut self.signature).into())
+    }
+
+    /// What comes after them, if anything.
+    #[must_use]
+    pub fn foot(self) -> Option<Vec<u8>> {
+        (*self.format == CopyFormat::Binary).then(|| [self.signature, &[0xff, 0xff]].concat())
     }
 }
 
-/// What comes after them, if anything.
-#[must_use]
-pub fn foot(format: &CopyFormat) -> Option<Vec<u8>> {
-    (*format == CopyFormat::Binary).then(|| vec![0xff, 0xff])
-}
-
-#[must_use]
-pub fn row(format: &CopyFormat, values: &[Option<Bytes>]) -> Vec<u8> {
-    let mut line = Vec::new();
+fn row(format: &CopyFormat, values: &[Option<Bytes>], mut line: Vec<u8>) -> Vec<u8> {
     let CopyFormat::Lines { is_csv, delimiter, null, .. } = format else {
         tuple(values, &mut line);
         return line;

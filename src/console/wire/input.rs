@@ -28,7 +28,7 @@ impl<R: AsyncRead + Unpin> Input<R> {
     }
 
     /// Waits for the first byte of a message, or for the client's end.
-    pub async fn begun(&mut self) {
+    async fn begun(&mut self) {
         if self.buffer.is_empty() {
             // What a large message has needed is given back.
             self.buffer = BytesMut::new();
@@ -42,6 +42,14 @@ impl<R: AsyncRead + Unpin> Input<R> {
             if self.buffer.len() >= CONSOLE_BUFFER_BYTES {
                 std::future::pending::<()>().await;
             }
+            self.read().await;
+        }
+    }
+
+    /// Reads past all that comes. A socket that is closed with unread bytes is reset, and its last message may be lost.
+    pub async fn drain(&mut self) {
+        while !self.has_ended {
+            self.buffer.clear();
             self.read().await;
         }
     }

@@ -10,7 +10,7 @@ use super::error::{Result, SqlError};
 use super::session::{Client, Session};
 use super::values::Formats;
 use crate::access::Peer;
-use crate::limits::{CONSOLE_LOGIN, CONSOLE_MESSAGE_BYTES_MAX};
+use crate::limits::{CONSOLE_LOGIN, CONSOLE_MESSAGE_BYTES_MAX, CONSOLE_ORPHAN};
 use input::{Frame, Input, violation};
 use output::{Output, Writer};
 use pgwire::messages::PgWireFrontendMessage as Message;
@@ -59,7 +59,10 @@ async fn converse(console: &Arc<Console>, arrival: Arrival<impl AsyncRead + Asyn
         Conversation { session, is_skipping: false, is_ready: true }.run(&mut input, &mut output).await
     };
     let ended = ended.await;
-    output.close(ended.err().as_ref()).await;
+    output.close(ended.as_ref().err()).await;
+    if ended.is_err() && !console.stopping.is_cancelled() {
+        let _ = timeout(CONSOLE_ORPHAN, input.drain()).await;
+    }
 }
 
 struct Conversation {

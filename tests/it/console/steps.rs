@@ -42,6 +42,10 @@ const SIMPLE: &[(&str, &str)] = &[
     ("BEGIN; DECLARE c CURSOR FOR SELECT 1; FETCH 5 c; FETCH c", "BEGIN DECLARE CURSOR T (1) FETCH 1 T FETCH 0 <T>"),
     ("DECLARE c CURSOR FOR SELECT 1", "!42P03 <E>"),
     ("ROLLBACK; CLOSE c", "ROLLBACK !34000 <I>"),
+    (
+        "COPY (SELECT 1) TO STDOUT BINARY",
+        r#"H "PGCOPY\n�\r\n\0\0\0\0\0\0\0\0\0\0\u{1}\0\0\0\u{4}\0\0\0\u{1}" "��" c COPY 1 <I>"#,
+    ),
     ("COPY (SELECT 1, 'a\t\\b') TO STDOUT", r#"H "1\ta\\t\\\\b\n" c COPY 1 <I>"#),
     (
         r#"COPY (SELECT '' AS a, '",' AS b) TO STDOUT (FORMAT csv, HEADER)"#,
