@@ -32,6 +32,7 @@ pub const CONNECTIONS_MAX: usize = 4_096;
 pub const HANDSHAKES_MAX: usize = 256;
 /// Milliseconds that a caller may take for its TLS handshake: a few round trips over a bad network.
 pub const HANDSHAKE_MS: u64 = 5_000;
+<<<<<<< HEAD
 /// Sessions of the console: ten times PostgreSQL's default, and a quarter of [`CONNECTIONS_MAX`], so that a cancel request gets in.
 pub const CONSOLE_SESSIONS_MAX: usize = 1_024;
 /// Bytes of one message or request to the console: a statement with its parameters, or a script.
@@ -73,6 +74,48 @@ pub const CONSOLE_STALL: Duration = Duration::from_secs(60);
 pub const CONSOLE_ORPHAN: Duration = Duration::from_secs(1);
 /// How long a daemon that stops waits for its sessions' commits and last words; below [`DRAIN_MS`].
 pub const CONSOLE_DRAIN: Duration = Duration::from_secs(2);
+=======
+/// Tokens of one statement at the console: an `INSERT` of some ten thousand rows. Each takes about 200 bytes until it is planned.
+pub const SQL_TOKENS_MAX: usize = 500_000;
+/// Expressions and columns of one statement's plan. Above its tokens, because a `WITH` query is planned wherever it is named.
+pub const SQL_NODES_MAX: usize = 1_000_000;
+/// Levels of a statement: parentheses, operators in a row, joins, `UNION`s. Everything that walks it is recursive.
+pub const SQL_DEPTH_MAX: usize = 500;
+/// Bytes of stack of a statement's thread: several times what [`SQL_DEPTH_MAX`] takes in a debug build. Only what is used is memory.
+pub const SQL_STACK_BYTES: usize = 64 << 20;
+/// Bytes and levels of a statement that is planned on its session's own thread: quick, and safe on a stack of 2 MiB.
+pub const SQL_SMALL_BYTES: usize = 1 << 10;
+/// See [`SQL_SMALL_BYTES`].
+pub const SQL_SMALL_DEPTH: usize = 6;
+/// Columns of a query's result or a table of one's own; PostgreSQL's bound for the first.
+pub const SQL_COLUMNS_MAX: usize = 1_664;
+/// Statements that run at once, with the portals that wait for their clients: each has a thread.
+pub const SQL_THREADS_MAX: usize = 256;
+/// Rows that a query's operators hand each other at a time: enough that the handing costs nothing.
+pub const SQL_CHUNK_ROWS: usize = 1_024;
+/// Bytes of such rows where a join repeats a wide one: then they are fewer.
+pub const SQL_CHUNK_BYTES: usize = 16 << 20;
+/// Bytes that an operator holds before it tells the shared account, which takes a lock.
+pub const SQL_UNCOUNTED_BYTES: usize = 32 << 10;
+/// Rows of `ORDER BY … LIMIT` up to which only those are kept; above, sorting all is quicker.
+pub const SQL_TOP_ROWS_MAX: usize = 100_000;
+/// Bytes of a value that a statement computes. Values of tables pass at any size.
+pub const SQL_VALUE_BYTES_MAX: usize = 64 << 20;
+/// Elements of an array that is split from a text: each takes some 70 bytes meanwhile.
+pub const SQL_ARRAY_ELEMENTS_MAX: usize = 1 << 20;
+/// Levels of a JSON document that is rewritten as `jsonb`: each reads those below it again.
+pub const SQL_JSON_DEPTH_MAX: usize = 128;
+/// Bytes of a regular expression: compiling one cannot be cancelled.
+pub const SQL_PATTERN_BYTES_MAX: usize = 32 << 10;
+/// Compiled regular expressions that a statement keeps; one may take 10 MiB.
+pub const SQL_PATTERNS_MAX: usize = 16;
+/// Milliseconds that a statement runs at full speed: what somebody waits for at a prompt is not slowed down.
+pub const SQL_UNPACED_MS: u64 = 1_000;
+/// Milliseconds that it then runs at a time.
+pub const SQL_SLICE_MS: u64 = 10;
+/// Milliseconds that it rests after a slice in which processors were scarce: it takes a twentieth, and leaves replication the rest.
+pub const SQL_REST_MS: u64 = 190;
+>>>>>>> 78f4ca60 (Answer SQL at the console as PostgreSQL does)
 /// Milliseconds until a call on a tablet or on the transaction leader counts as not answered: far above a slow
 /// durability barrier, short enough that a hung server shows.
 pub const CALL_MS: u64 = 30_000;

@@ -16,6 +16,8 @@ mod registry;
 pub mod replica;
 pub mod session;
 mod settings;
+#[cfg(feature = "sql")]
+pub mod sql;
 pub mod statement;
 pub mod values;
 mod views;

@@ -1,0 +1,113 @@
+//! Brings expressions to the types that their places need. This is also where parameters get theirs.
+
+use super::Binder;
+use crate::console::error::{Result, SqlError};
+use crate::console::sql::errors::{fail, refuse};
+use crate::console::sql::expr::{Expr, Op};
+use crate::console::sql::syntax::Term;
+use crate::console::sql::types::cast::{Coercion, cast, coercion, common, is_free};
+use crate::console::sql::types::text_form::parse;
+use crate::console::sql::types::{BOOL, FOREIGN, TEXT, Type, UNKNOWN, Value};
+
+pub fn common_type(place: &str, types: impl IntoIterator<Item = Type>) -> Result<Type> {
+    common(types)
+        .or_else(|[first, second]| fail("42804", format!("{place} types {first} and {second} cannot be matched")))
+}
+
+/// The modifier that all of them have.
+pub fn common_modifier<'a>(ty: Type, exprs: impl IntoIterator<Item = &'a Expr>) -> i32 {
+    let modifiers = exprs.into_iter().map(|expr| if expr.ty == ty { expr.modifier } else { -1 });
+    modifiers.reduce(|first, second| if first == second { first } else { -1 }).unwrap_or(-1)
+}
+
+impl Binder<'_> {
+    pub(super) fn parameter(&mut self, index: usize) -> Expr {
+        if self.parameters.len() <= index {
+            self.parameters.resize(index + 1, UNKNOWN);
+        }
+        Expr::new(Op::Parameter(index), self.parameters[index], [])
+    }
+
+    /// Gives a type to what has none.
+    pub fn typed(&mut self, expr: Expr, ty: Type) -> Result<Expr> {
+        // Names in the catalogue are looked up when the statement runs.
+        let ty = if ty.is_reference() { TEXT } else { ty };
+        Ok(match &expr.op {
+            _ if expr.ty != UNKNOWN => expr,
+            Op::Constant(Value::Text(text)) => Expr::constant(ty, parse(ty, text)?),
+            Op::Parameter(index) => {
+                if self.parameters[*index] == UNKNOWN {
+                    self.parameters[*index] = ty;
+                }
+                self.parameter(*index)
+            }
+            _ => Expr { ty, ..expr },
+        })
+    }
+
+    /// For a pair of types that is known to be allowed.
+    pub fn convert(&mut self, expr: Expr, ty: Type) -> Result<Expr> {
+        let expr = self.typed(expr, ty)?;
+        Ok(match &expr.op {
+            _ if expr.ty == ty => expr,
+            _ if is_free(expr.ty, ty) && expr.is_plain() => Expr { ty, modifier: -1, ..expr },
+            Op::Constant(value) if !ty.is_reference() && !expr.ty.is_reference() => {
+                Expr::constant(ty, cast(value, expr.ty, ty)?)
+            }
+            _ if coercion(expr.ty, ty).is_none() => return Err(no_cast(expr.ty, ty)),
+            _ => Expr::new(Op::Cast { is_explicit: false }, ty, [expr]),
+        })
+    }
+
+    /// `mismatch` is the error where the types do not allow it.
+    pub(super) fn coerce(
+        &mut self,
+        expr: Expr,
+        (ty, modifier): (Type, i32),
+        level: Coercion,
+        mismatch: &dyn Fn(Type) -> SqlError,
+    ) -> Result<Expr> {
+        if coercion(expr.ty, ty).is_none_or(|needed| needed > level) {
+            return if expr.ty == FOREIGN {
+                refuse(format_args!("casting this column to {ty}"))
+            } else {
+                Err(mismatch(expr.ty))
+            };
+        }
+        let expr = self.convert(expr, ty)?;
+        let is_explicit = level == Coercion::Explicit;
+        Ok(match modifier == expr.modifier || (modifier < 0 && !is_explicit) {
+            true => expr,
+            false => Expr { modifier, ..Expr::new(Op::Cast { is_explicit }, ty, [expr]) },
+        })
+    }
+
+    pub(super) fn cast(&mut self, expr: Expr, to: (Type, i32)) -> Result<Expr> {
+        self.coerce(expr, to, Coercion::Explicit, &|from| no_cast(from, to.0))
+    }
+
+    pub(super) fn argument_of(&mut self, place: &str, term: &Term, ty: Type) -> Result<Expr> {
+        let mismatch = |from| SqlError::new("42804", format!("argument of {place} must be type {ty}, not type {from}"));
+        let expr = self.term(term)?;
+        self.coerce(expr, (ty, -1), Coercion::Assignment, &mismatch)
+    }
+
+    pub(super) fn conditions(&mut self, clause: &'static str, term: Option<&Term>) -> Result<Vec<Expr>> {
+        let Some(term) = term else { return Ok(Vec::new()) };
+        self.plainly(clause, |binder| binder.argument_of(clause, term, BOOL)).map(Expr::conjuncts)
+    }
+
+    pub(super) fn convert_all(&mut self, exprs: Vec<Expr>, ty: Type) -> Result<Vec<Expr>> {
+        exprs.into_iter().map(|expr| self.convert(expr, ty)).collect()
+    }
+
+    /// An operation whose arguments and result have one type.
+    pub(super) fn unified(&mut self, place: &str, op: Op, exprs: Vec<Expr>) -> Result<Expr> {
+        let ty = common_type(place, exprs.iter().map(|expr| expr.ty))?;
+        Ok(Expr { modifier: common_modifier(ty, &exprs), ..Expr::new(op, ty, self.convert_all(exprs, ty)?) })
+    }
+}
+
+fn no_cast(from: Type, to: Type) -> SqlError {
+    SqlError::new("42846", format!("cannot cast type {from} to {to}"))
+}

@@ -1,0 +1,132 @@
+//! The names that an expression can see.
+
+use super::{Binder, Output};
+use crate::console::error::{Result, SqlError};
+use crate::console::sql::errors::{fail, refuse};
+use crate::console::sql::expr::{Column, Expr};
+use crate::console::sql::syntax::{Alias, Name};
+
+#[derive(Clone)]
+pub struct Relation {
+    pub name: String,
+    /// Of a table without an alias.
+    pub schema: Option<String>,
+    pub columns: Vec<Output>,
+    /// The columns of its primary key.
+    pub key: Vec<u32>,
+}
+
+#[derive(Clone, Default)]
+pub struct Scope {
+    pub relations: Vec<Relation>,
+    /// Those that need no qualifier, in the order of `*`.
+    pub columns: Vec<Output>,
+}
+
+impl Output {
+    pub fn of(name: impl Into<String>, column: Column) -> Self {
+        Self { name: name.into(), expr: column.into() }
+    }
+}
+
+impl Relation {
+    pub fn of(name: &str, columns: Vec<Output>) -> Self {
+        Self { name: name.to_owned(), schema: None, columns, key: Vec::new() }
+    }
+
+    pub fn renamed(mut self, alias: Option<&Alias>) -> Result<Self> {
+        let Some(alias) = alias else { return Ok(self) };
+        if alias.columns.len() > self.columns.len() {
+            return fail("42P10", format!("table \"{}\" has fewer columns than are named", alias.name));
+        }
+        self.columns.iter_mut().zip(&alias.columns).for_each(|(column, name)| column.name.clone_from(name));
+        Ok(Self { name: alias.name.clone(), schema: None, ..self })
+    }
+
+    fn is_named(&self, qualifiers: &[String]) -> bool {
+        match qualifiers {
+            [.., schema, name] => self.name == *name && self.schema.as_ref() == Some(schema),
+            _ => qualifiers.last() == Some(&self.name),
+        }
+    }
+}
+
+impl From<Relation> for Scope {
+    fn from(relation: Relation) -> Self {
+        Self { columns: relation.columns.clone(), relations: vec![relation] }
+    }
+}
+
+impl Scope {
+    pub fn beside(mut self, other: Self) -> Result<Self> {
+        for new in &other.relations {
+            let is_apart = |old: &Relation| old.schema.is_some() && new.schema.is_some() && old.schema != new.schema;
+            if !new.name.is_empty() && self.relations.iter().any(|old| old.name == new.name && !is_apart(old)) {
+                return fail("42712", format!("table name \"{}\" specified more than once", new.name));
+            }
+        }
+        self.relations.extend(other.relations);
+        self.columns.extend(other.columns);
+        Ok(self)
+    }
+
+    /// How a message names a column.
+    pub fn describe(&self, id: u32) -> String {
+        let all = self.relations.iter().flat_map(|table| table.columns.iter().map(move |column| (table, column)));
+        let mut named = all.filter(|(_, column)| column.expr.column().is_some_and(|column| column.id == id));
+        named.next().map_or("?".to_owned(), |(table, column)| format!("{}.{}", table.name, column.name))
+    }
+}
+
+/// The only one of this name.
+pub fn named<'a>(columns: &'a [Output], name: &str) -> Result<Option<&'a Output>> {
+    let mut found = columns.iter().filter(|column| column.name == name);
+    match found.next() {
+        Some(first) if found.any(|other| other.expr != first.expr) => {
+            fail("42702", format!("column reference \"{name}\" is ambiguous"))
+        }
+        first => Ok(first),
+    }
+}
+
+impl Binder<'_> {
+    fn relation(&self, qualifiers: &[String]) -> Result<&Relation> {
+        let name = qualifiers.join(".");
+        for scope in self.scopes.iter().rev() {
+            let mut found = scope.relations.iter().filter(|relation| relation.is_named(qualifiers));
+            match (found.next(), found.next()) {
+                (Some(relation), None) => return Ok(relation),
+                (Some(_), Some(_)) => return fail("42P09", format!("table reference \"{name}\" is ambiguous")),
+                (None, _) => {}
+            }
+        }
+        fail("42P01", format!("missing FROM-clause entry for table \"{name}\""))
+    }
+
+    pub(super) fn column_named(&self, name: &Name) -> Result<Expr> {
+        self.find_column(name).map_err(|error| self.placed(error, name.at))
+    }
+
+    fn find_column(&self, name: &Name) -> Result<Expr> {
+        let qualifiers = &name.parts[..name.parts.len() - 1];
+        let found = match qualifiers {
+            [] => self.scopes.iter().rev().find_map(|it| named(&it.columns, name.last()).transpose()).transpose()?,
+            _ => named(&self.relation(qualifiers)?.columns, name.last())?,
+        };
+        match found {
+            Some(column) => Ok(column.expr.clone()),
+            None if self.relation(&name.parts).is_ok() => refuse("a whole row as one value"),
+            None if qualifiers.is_empty() => fail("42703", format!("column \"{name}\" does not exist")),
+            None => fail("42703", format!("column {name} does not exist")),
+        }
+    }
+
+    pub(super) fn star(&self, name: &Name) -> Result<Vec<Output>> {
+        if !name.parts.is_empty() {
+            return Ok(self.relation(&name.parts).map_err(|error| self.placed(error, name.at))?.columns.clone());
+        }
+        let scope = self.scopes.last().filter(|scope| !scope.relations.is_empty());
+        let columns = scope.map(|scope| scope.columns.clone());
+        columns.ok_or_else(|| SqlError::new("42601", "SELECT * with no tables specified is not valid"))
+    }
+}

@@ -1,0 +1,192 @@
+//! One `SELECT`, from its sources to its order.
+
+use super::calls::{group_key, sort_key};
+use super::scope::{Scope, named};
+use super::{Binder, Bound, Collected, Output};
+use crate::console::error::Result;
+use crate::console::sql::errors::fail;
+use crate::console::sql::expr::{Column, Expr, Use};
+use crate::console::sql::plan::{Node, Plan, SortKey};
+use crate::console::sql::syntax::{Order, Select, Target, Term};
+use crate::console::sql::types::{BOOL, TEXT, UNKNOWN};
+use crate::limits::SQL_COLUMNS_MAX;
+
+/// The clauses that are computed of each row or group.
+struct Lists {
+    outputs: Vec<Output>,
+    order: Vec<Expr>,
+    distinct: Vec<Expr>,
+    having: Vec<Expr>,
+}
+
+/// What PostgreSQL calls a column, and whether a cast keeps that name.
+fn name_of(term: &Term) -> Option<(&str, bool)> {
+    match term {
+        Term::Column(name) => Some((name.last(), true)),
+        Term::Field(_, name) => Some((name, true)),
+        Term::Call(call) => Some((&call.name, true)),
+        Term::Exists(_) => Some(("exists", true)),
+        Term::Array(_) | Term::ArrayOf(_) => Some(("array", true)),
+        Term::Element(sides) => name_of(&sides[0]),
+        Term::Collate(term, _) => name_of(term),
+        Term::Cast(term, to) => name_of(term).filter(|(_, is_kept)| *is_kept).or(Some((&to.name, false))),
+        Term::Case { otherwise, .. } => {
+            otherwise.as_deref().and_then(name_of).filter(|it| it.1).or(Some(("case", false)))
+        }
+        _ => None,
+    }
+}
+
+impl Binder<'_> {
+    pub(super) fn select(&mut self, select: &Select, order: &[Order]) -> Result<Bound> {
+        let (plan, scope) = match &select.from {
+            Some(source) => self.source(source, &Scope::default())?,
+            None => (Plan::one_row(), Scope::default()),
+        };
+        let fresh = Collected { named_windows: select.windows.clone(), ..Collected::default() };
+        let outer = std::mem::replace(&mut self.collected, fresh);
+        let (bound, _) = self.within(scope, |binder| binder.select_from(plan, select, order))?;
+        self.collected = outer;
+        Ok(bound)
+    }
+
+    fn select_from(&mut self, plan: Plan, select: &Select, order: &[Order]) -> Result<Bound> {
+        let mut plan = plan.filter(self.conditions("WHERE", select.filter.as_ref())?);
+        let mut lists = self.lists(select, order)?;
+        let keys =
+            select.group.iter().map(|term| self.group_term(term, &mut lists.outputs)).collect::<Result<Vec<_>>>()?;
+        if !(keys.is_empty() && self.collected.aggregates.is_empty() && select.having.is_none()) {
+            let (grouped, grouping) = self.group(plan, keys)?;
+            let Collected { windows, sets, .. } = &mut self.collected;
+            let of_windows = windows.iter_mut().flat_map(|it| {
+                let keys = it.order.iter_mut().map(|order| &mut order.key);
+                it.call.args.iter_mut().chain(&mut it.call.filter).chain(&mut it.partition).chain(keys)
+            });
+            let of_sets = sets.iter_mut().flat_map(|call| &mut call.args);
+            let listed =
+                lists.outputs.iter_mut().map(|it| &mut it.expr).chain(&mut lists.order).chain(&mut lists.distinct);
+            listed
+                .chain(&mut lists.having)
+                .chain(of_windows)
+                .chain(of_sets)
+                .try_for_each(|expr| grouping.adapt(expr))?;
+            plan = grouped.filter(std::mem::take(&mut lists.having));
+        }
+        let plan = self.windows_and_sets(plan);
+        self.finish(plan, lists, order, select.distinct.as_deref())
+    }
+
+    fn lists(&mut self, select: &Select, order: &[Order]) -> Result<Lists> {
+        let having = select.having.iter().map(|term| self.argument_of("HAVING", term, BOOL)).collect::<Result<_>>()?;
+        if !(self.collected.windows.is_empty() && self.collected.sets.is_empty()) {
+            return fail("42P20", "window functions and set-returning functions are not allowed in HAVING");
+        }
+        let mut outputs = self.targets(&select.targets)?;
+        let order = order.iter().map(|it| self.order_term(&it.term, &mut outputs)).collect::<Result<_>>()?;
+        let distinct = select.distinct.iter().flatten().map(|term| self.order_term(term, &mut outputs));
+        Ok(Lists { distinct: distinct.collect::<Result<_>>()?, outputs, order, having })
+    }
+
+    pub(super) fn targets(&mut self, targets: &[Target]) -> Result<Vec<Output>> {
+        let mut outputs = Vec::new();
+        for Target { term, alias } in targets {
+            match term {
+                Term::Star(name) => outputs.extend(self.star(name)?),
+                Term::Subquery(query) if alias.is_none() => outputs.push(self.query_as_value(query, Use::Scalar)?),
+                _ => {
+                    let name = alias.as_deref().or(name_of(term).map(|(name, _)| name)).unwrap_or("?column?");
+                    outputs.push(Output { name: name.to_owned(), expr: self.term(term)? });
+                }
+            }
+            if outputs.len() > SQL_COLUMNS_MAX {
+                return fail("54011", format!("target lists can have at most {SQL_COLUMNS_MAX} entries"));
+            }
+        }
+        Ok(outputs)
+    }
+
+    /// A number or a name means a column of the result.
+    pub(super) fn order_term(&mut self, term: &Term, outputs: &mut [Output]) -> Result<Expr> {
+        let index = match term {
+            Term::Number(digits) => match digits.parse::<usize>() {
+                Ok(place) if (1..=outputs.len()).contains(&place) => Some(place - 1),
+                _ => return fail("42P10", format!("position {digits} is not in select list")),
+            },
+            Term::String(_) | Term::Null => return fail("42601", "non-integer constant in ORDER BY or GROUP BY"),
+            Term::Column(name) if name.parts.len() == 1 && named(outputs, name.last())?.is_some() => {
+                outputs.iter().position(|output| output.name == name.last())
+            }
+            _ => None,
+        };
+        let Some(index) = index else { return self.term(term).and_then(|expr| self.typed(expr, TEXT)) };
+        self.spend(outputs[index].expr.size())?;
+        outputs[index].expr = self.typed(outputs[index].expr.clone(), TEXT)?;
+        Ok(outputs[index].expr.clone())
+    }
+
+    /// Here a column of the input goes before one of the result.
+    fn group_term(&mut self, term: &Term, outputs: &mut [Output]) -> Result<Expr> {
+        let is_input = |name: &str| self.scopes.last().is_some_and(|it| it.columns.iter().any(|it| it.name == name));
+        let outputs = if matches!(term, Term::Column(name) if is_input(name.last())) { &mut [] } else { outputs };
+        let key = self.plainly("GROUP BY", |binder| binder.order_term(term, outputs))?;
+        let Collected { aggregates, windows, sets, .. } = &self.collected;
+        let later = aggregates.iter().map(|it| it.0).chain(windows.iter().map(|it| it.column));
+        if key.reads_any(&later.chain(sets.iter().flat_map(|it| it.columns.clone())).collect::<Vec<_>>()) {
+            return fail("42803", "aggregate, window and set-returning functions are not allowed in GROUP BY");
+        }
+        Ok(key)
+    }
+
+    fn windows_and_sets(&mut self, mut plan: Plan) -> Plan {
+        let mut sorted_by = Vec::new();
+        for window in std::mem::take(&mut self.collected.windows) {
+            let keys = window.partition.iter().cloned().map(SortKey::ascending).chain(window.order.iter().cloned());
+            let keys: Vec<_> = keys.collect();
+            // Windows of one order must see equal rows in the same sequence.
+            if !sorted_by.starts_with(&keys) {
+                plan = plan.sort(keys.clone());
+                sorted_by = keys;
+            }
+            plan = plan.then(Node::Window(Box::new(window)));
+        }
+        let sets = std::mem::take(&mut self.collected.sets);
+        if sets.is_empty() { plan } else { plan.then(Node::Expand(sets, None)) }
+    }
+
+    /// Makes each a column of the plan.
+    pub(super) fn compute<'e>(&mut self, plan: Plan, exprs: impl Iterator<Item = &'e mut Expr>) -> Plan {
+        let mut computed: Vec<(Column, Expr)> = Vec::new();
+        for expr in exprs.filter(|expr| expr.ty != UNKNOWN && !expr.column().is_some_and(|it| plan.has(it.id))) {
+            let column = self.column(expr.ty, expr.modifier);
+            computed.push((column, std::mem::replace(expr, column.into())));
+        }
+        plan.map(computed)
+    }
+
+    fn finish(&mut self, plan: Plan, mut lists: Lists, order: &[Order], distinct: Option<&[Term]>) -> Result<Bound> {
+        let is_plain_distinct = distinct.is_some_and(<[_]>::is_empty);
+        if is_plain_distinct {
+            lists.outputs.iter_mut().try_for_each(|it| self.typed(it.expr.clone(), TEXT).map(|expr| it.expr = expr))?;
+            lists.distinct = lists.outputs.iter().map(|output| output.expr.clone()).collect();
+        }
+        let leading = if is_plain_distinct { lists.order.len() } else { lists.distinct.len() };
+        if !lists.order.iter().take(leading).all(|key| lists.distinct.contains(key)) {
+            return fail("42P10", "the expressions of SELECT DISTINCT must match the first ones of ORDER BY");
+        }
+        let written: Vec<_> = lists.outputs.iter().map(|output| output.expr.clone()).collect();
+        let mut plan = self.compute(plan, lists.outputs.iter_mut().map(|output| &mut output.expr));
+        // What is in the result is not computed again: `random()` would differ.
+        let reused =
+            |key: Expr| written.iter().position(|it| *it == key).map_or(key, |at| lists.outputs[at].expr.clone());
+        let sort = lists.order.into_iter().zip(order).map(|(key, order)| sort_key(reused(key), order));
+        let sort = sort.collect::<Result<_>>()?;
+        let group =
+            Node::Group(lists.distinct.into_iter().map(reused).map(group_key).collect::<Result<_>>()?, Vec::new());
+        plan = match distinct {
+            None => plan.sort(sort),
+            Some([]) => plan.then(group).sort(sort),
+            Some(_) => plan.sort(sort).then(group),
+        };
+        Ok(Bound { plan, outputs: lists.outputs })
+    }
+}

@@ -1,0 +1,238 @@
+//! `INSERT`, `UPDATE` and `DELETE`.
+
+use super::scope::{Relation, Scope};
+use super::{Binder, Bound, Output};
+use crate::console::database::Table;
+use crate::console::error::{Result, SqlError};
+use crate::console::sql::catalog::Origin;
+use crate::console::sql::errors::{fail, refuse};
+use crate::console::sql::expr::{Column, Expr, Op};
+use crate::console::sql::plan::{Node, Plan, Scan};
+use crate::console::sql::syntax::{Action, Body, Conflict, JoinKind, Query, Source, Term, Write, parse_expression};
+use crate::console::sql::types::cast::Coercion;
+use crate::console::sql::types::{TEXT, Type, Value};
+use std::sync::Arc;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Verb {
+    Insert,
+    Update,
+    Delete,
+    Truncate,
+}
+
+/// What is done with each row of a plan.
+pub struct Change {
+    pub verb: Verb,
+    pub table: Arc<Table>,
+    /// The table's columns: `RETURNING` reads the row that was written by them.
+    pub columns: Vec<Column>,
+    pub row_key: Option<Column>,
+    /// The row to write.
+    pub values: Vec<Expr>,
+    pub conflict: Option<OnConflict>,
+}
+
+pub struct OnConflict {
+    /// The row that was to be inserted.
+    pub excluded: Vec<Column>,
+    /// The row to write instead; none for `DO NOTHING`.
+    pub values: Vec<Expr>,
+    pub conditions: Vec<Expr>,
+}
+
+impl Change {
+    pub fn exprs(&self) -> impl Iterator<Item = &Expr> {
+        self.values.iter().chain(self.conflict.iter().flat_map(|it| it.values.iter().chain(&it.conditions)))
+    }
+
+    fn index_of(&self, name: &str) -> Result<usize> {
+        let index = self.table.columns.iter().position(|column| column.name == name);
+        index.ok_or_else(|| {
+            SqlError::new("42703", format!("column \"{name}\" of relation \"{}\" does not exist", self.table.name))
+        })
+    }
+
+    fn indexes_of<'a>(&self, names: impl Iterator<Item = &'a String>, code: &'static str) -> Result<Vec<usize>> {
+        let mut indexes = Vec::new();
+        for name in names {
+            let index = self.index_of(name)?;
+            if indexes.contains(&index) {
+                return fail(code, format!("column \"{name}\" specified more than once"));
+            }
+            indexes.push(index);
+        }
+        Ok(indexes)
+    }
+}
+
+impl Binder<'_> {
+    /// The outputs are those of `RETURNING`.
+    pub fn write(&mut self, write: &Write) -> Result<(Bound, Change)> {
+        self.with(&write.with, |binder| {
+            let (scan, mut relation) = binder.scan(&write.table)?;
+            let Origin::Table(table) = scan.origin.clone() else {
+                return fail(
+                    "42809",
+                    format!("\"{}\" shows the daemon's state, and cannot be written to", write.table),
+                );
+            };
+            if let Some(alias) = &write.alias {
+                relation = Relation { name: alias.clone(), schema: None, ..relation };
+            }
+            let columns = scan.columns.clone();
+            let mut change =
+                Change { verb: Verb::Insert, table, columns, row_key: None, values: Vec::new(), conflict: None };
+            let (plan, scope) = binder.action(&write.action, scan, relation, &mut change)?;
+            let returning = |binder: &mut Self| binder.plainly("RETURNING", |binder| binder.targets(&write.returning));
+            let (outputs, _) = binder.within(scope, returning)?;
+            Ok((Bound { plan, outputs }, change))
+        })
+    }
+
+    fn action(
+        &mut self,
+        action: &Action,
+        scan: Scan,
+        relation: Relation,
+        change: &mut Change,
+    ) -> Result<(Plan, Scope)> {
+        match action {
+            Action::Insert { columns, rows, conflict } => {
+                let plan = self.inserted(change, columns, rows.as_deref())?;
+                change.conflict = conflict.as_ref().map(|it| self.conflict(change, it, &relation)).transpose()?;
+                Ok((plan, relation.into()))
+            }
+            Action::Change { assignments, from, filter } => {
+                change.verb = if assignments.is_empty() { Verb::Delete } else { Verb::Update };
+                let (plan, scope) = self.changed(change, scan, relation, from.as_ref())?;
+                self.within(scope, |binder| {
+                    change.values = binder.assigned_row(change, assignments)?;
+                    Ok(plan.filter(binder.conditions("WHERE", filter.as_ref())?))
+                })
+            }
+            Action::Truncate => {
+                change.verb = Verb::Truncate;
+                self.changed(change, scan, relation, None)
+            }
+        }
+    }
+
+    fn changed(
+        &mut self,
+        change: &mut Change,
+        scan: Scan,
+        own: Relation,
+        from: Option<&Source>,
+    ) -> Result<(Plan, Scope)> {
+        change.row_key = Some(self.column(TEXT, -1));
+        let plan = Plan::new(Node::Scan(Scan { row_key: change.row_key, ..scan }), Vec::new());
+        let Some(from) = from else { return Ok((plan, own.into())) };
+        let (other, scope) = self.source(from, &Scope::default())?;
+        Ok((plan.join(JoinKind::Inner, other, Vec::new()), Scope::from(own).beside(scope)?))
+    }
+
+    fn assigned(&mut self, name: &str, to: (Type, i32), expr: Expr) -> Result<Expr> {
+        self.coerce(expr, to, Coercion::Assignment, &|from| {
+            SqlError::new("42804", format!("column \"{name}\" is of type {} but expression is of type {from}", to.0))
+                .with_hint("You will need to rewrite or cast the expression.")
+        })
+    }
+
+    pub fn default_of(&mut self, name: &str, to: (Type, i32), default: Option<&str>) -> Result<Expr> {
+        fn has_subquery(expr: &Expr) -> bool {
+            matches!(expr.op, Op::Subquery(..) | Op::Parameter(_)) || expr.args.iter().any(has_subquery)
+        }
+        let Some(default) = default else { return Ok(Expr::constant(to.0, Value::Null)) };
+        let term = parse_expression(default, self.depth_left)?;
+        let expr = self.plainly("DEFAULT expressions", |binder| binder.term(&term))?;
+        if has_subquery(&expr) { refuse("subqueries and parameters in DEFAULT") } else { self.assigned(name, to, expr) }
+    }
+
+    fn value_for(&mut self, change: &Change, index: usize, term: &Term) -> Result<Expr> {
+        let (defined, column) = (&change.table.columns[index], change.columns[index]);
+        if matches!(term, Term::Default) {
+            return self.default_of(&defined.name, (column.ty, column.modifier), defined.default.as_deref());
+        }
+        let expr = self.plainly("the values of a row", |binder| binder.term(term))?;
+        self.assigned(&defined.name, (column.ty, column.modifier), expr)
+    }
+
+    /// None without assignments.
+    fn assigned_row(&mut self, change: &Change, assignments: &[(String, Term)]) -> Result<Vec<Expr>> {
+        let mut row: Vec<Expr> =
+            change.columns.iter().filter(|_| !assignments.is_empty()).map(|it| (*it).into()).collect();
+        let indexes = change.indexes_of(assignments.iter().map(|(name, _)| name), "42601")?;
+        for (index, (_, term)) in indexes.into_iter().zip(assignments) {
+            row[index] = self.value_for(change, index, term)?;
+        }
+        Ok(row)
+    }
+
+    fn inserted(&mut self, change: &mut Change, names: &[String], query: Option<&Query>) -> Result<Plan> {
+        let indexes = match names {
+            [] => (0..change.columns.len()).collect(),
+            _ => change.indexes_of(names.iter(), "42701")?,
+        };
+        let check_width = |width: usize| match width == indexes.len() || (width < indexes.len() && names.is_empty()) {
+            true => Ok(()),
+            false => fail("42601", format!("INSERT has {width} expressions for {} target columns", indexes.len())),
+        };
+        let Bound { plan, outputs } = match query.map(|query| (query, &query.body)) {
+            None => Bound { plan: Plan::one_row(), outputs: Vec::new() },
+            Some((query, Body::Values(rows))) if query.is_bare() => {
+                check_width(rows[0].len())?;
+                self.listed_rows(change, &indexes[..rows[0].len()], rows)?
+            }
+            Some((query, _)) => self.query(query).and_then(|bound| check_width(bound.outputs.len()).map(|()| bound))?,
+        };
+        for (index, column) in change.columns.clone().into_iter().enumerate() {
+            let given = indexes.iter().position(|it| *it == index).and_then(|place| outputs.get(place));
+            let (name, to) = (&change.table.columns[index].name, (column.ty, column.modifier));
+            let value = match given {
+                Some(output) => self.assigned(name, to, output.expr.clone())?,
+                None => self.value_for(change, index, &Term::Default)?,
+            };
+            change.values.push(value);
+        }
+        Ok(plan)
+    }
+
+    /// Unlike in a query, each value is cast to its column by itself.
+    fn listed_rows(&mut self, change: &Change, indexes: &[usize], rows: &[Vec<Term>]) -> Result<Bound> {
+        if rows.iter().any(|row| row.len() != indexes.len()) {
+            return fail("42601", "VALUES lists must all be the same length");
+        }
+        let bind =
+            |row: &Vec<Term>| indexes.iter().zip(row).map(|(at, term)| self.value_for(change, *at, term)).collect();
+        let rows = rows.iter().map(bind).collect::<Result<_>>()?;
+        let columns: Vec<_> = indexes.iter().map(|at| Column { id: self.id(), ..change.columns[*at] }).collect();
+        let outputs = columns.iter().map(|column| Output::of("", *column)).collect();
+        Ok(Bound { plan: Plan::new(Node::Values(columns, rows), Vec::new()), outputs })
+    }
+
+    fn conflict(&mut self, change: &Change, conflict: &Conflict, own: &Relation) -> Result<OnConflict> {
+        let table = &change.table;
+        let key: Vec<_> = (0..table.columns.len()).filter(|index| table.columns[*index].key).collect();
+        let mut named = change.indexes_of(conflict.columns.iter(), "42701")?;
+        named.sort_unstable();
+        if !named.is_empty() && named != key {
+            return fail("42P10", "there is no unique or exclusion constraint matching the ON CONFLICT specification");
+        }
+        if let Some(name) =
+            conflict.constraint.as_ref().filter(|it| key.is_empty() || **it != format!("{}_pkey", table.name))
+        {
+            return fail("42704", format!("constraint \"{name}\" for table \"{}\" does not exist", table.name));
+        }
+        let excluded: Vec<_> = change.columns.iter().map(|column| Column { id: self.id(), ..*column }).collect();
+        let outputs = own.columns.iter().zip(&excluded).map(|(own, column)| Output::of(&own.name, *column)).collect();
+        let scope = Scope::from(own.clone()).beside(Relation::of("excluded", outputs).into())?;
+        let ((values, conditions), _) = self.within(scope, |binder| {
+            Ok((
+                binder.assigned_row(change, &conflict.assignments)?,
+                binder.conditions("WHERE", conflict.filter.as_ref())?,
+            ))
+        })?;
+        Ok(OnConflict { excluded, values, conditions })
+    }
+}

@@ -1,0 +1,195 @@
+//! The rows of `pg_catalog`.
+
+use super::{Attribute, Catalog, FOREIGN_OID, Origin, PROCEDURES, Relation};
+use crate::console::sql::types::{NAME, NUMERIC, Type};
+
+/// Values in their text forms, by the names of their columns.
+pub(super) type Row = Vec<(&'static str, String)>;
+
+macro_rules! row {
+    ($($column:ident: $value:expr),* $(,)?) => { vec![$((stringify!($column), $value.to_string())),*] };
+}
+pub(super) use row;
+
+const HEAP: i64 = 2;
+const BTREE: i64 = 403;
+const DEFAULT_COLLATION: i64 = 100;
+const C_COLLATION: i64 = 950;
+
+pub(super) fn none(_: &Catalog) -> Vec<Row> {
+    Vec::new()
+}
+
+pub(super) fn one(_: &Catalog) -> Vec<Row> {
+    vec![Row::new()]
+}
+
+pub(super) fn namespaces(catalog: &Catalog) -> Vec<Row> {
+    catalog.schemas.iter().map(|(name, oid)| row![oid: oid, nspname: name]).collect()
+}
+
+pub(super) fn classes(catalog: &Catalog) -> Vec<Row> {
+    let relations = catalog.relations.values().map(|relation| {
+        let (kind, method, identity) = if relation.is_view() { ("v", 0, "n") } else { ("r", HEAP, "d") };
+        row![
+            oid: relation.oid, relname: relation.origin.name(), relnamespace: catalog.schema_oid(relation),
+            relkind: kind, relam: method, relreplident: identity, relnatts: relation.attributes.len(),
+            relhasindex: relation.key().next().is_some(),
+        ]
+    });
+    let indexes = catalog.keyed().map(|table| {
+        row![
+            oid: table.index_oid(), relname: table.key_name(), relnamespace: catalog.schema_oid(table), relkind: "i",
+            relam: BTREE, relnatts: table.key().count(),
+        ]
+    });
+    relations.chain(indexes).collect()
+}
+
+fn collation(ty: Type) -> i64 {
+    match ty.element().unwrap_or(ty) {
+        NAME => C_COLLATION,
+        ty if ty.is_string() => DEFAULT_COLLATION,
+        _ => 0,
+    }
+}
+
+fn storage(ty: Type) -> &'static str {
+    match ty.bytes() {
+        _ if ty == NUMERIC => "m",
+        -1 => "x",
+        _ => "p",
+    }
+}
+
+pub(super) fn attributes(catalog: &Catalog) -> Vec<Row> {
+    let describe = |oid: i64, number: usize, it: &Attribute, is_index: bool| {
+        row![
+            attrelid: oid, attnum: number, attname: it.name, atttypid: catalog.type_oid(it), atttypmod: it.modifier,
+            attlen: it.ty.bytes(), attbyval: (1..=8).contains(&it.ty.bytes()), attstorage: storage(it.ty),
+            attndims: u8::from(it.ty.element().is_some()), attcollation: collation(it.ty),
+            attnotnull: it.not_null && !is_index, atthasdef: it.default.is_some() && !is_index,
+        ]
+    };
+    let mut rows = Vec::new();
+    for relation in catalog.relations.values() {
+        rows.extend(relation.numbered().map(|(number, it)| describe(relation.oid, number, it, false)));
+        rows.extend(
+            (1..).zip(relation.key()).map(|(number, (_, it))| describe(relation.index_oid(), number, it, true)),
+        );
+    }
+    rows
+}
+
+pub(super) fn defaults(catalog: &Catalog) -> Vec<Row> {
+    let columns = catalog.relations.values().flat_map(|table| table.numbered().map(move |column| (table, column)));
+    let defaults = columns.filter_map(|(table, (number, column))| Some((table.oid, number, column.default.as_ref()?)));
+    (FOREIGN_OID * 2..).zip(defaults).map(|(oid, it)| row![oid: oid, adrelid: it.0, adnum: it.1, adbin: it.2]).collect()
+}
+
+pub(super) fn types(catalog: &Catalog) -> Vec<Row> {
+    let builtin = Type::all().map(|ty| {
+        let [input, receive] = PROCEDURES.map(|(oid, _)| if ty.name().starts_with('_') { oid } else { 0 });
+        let kind = match ty.category() {
+            'P' | 'X' => "p",
+            'R' if ty.name().contains("multi") => "m",
+            'R' => "r",
+            _ => "b",
+        };
+        row![
+            oid: ty.0, typname: ty.name(), typlen: ty.bytes(), typbyval: (1..=8).contains(&ty.bytes()), typtype: kind,
+            typcategory: ty.category(), typispreferred: ty.is_preferred(), typelem: ty.element().map_or(0, |it| it.0),
+            typarray: ty.array().map_or(0, |it| it.0), typinput: input, typreceive: receive, typstorage: storage(ty),
+            typcollation: collation(ty),
+        ]
+    });
+    let public = catalog.schemas.get("public").copied().unwrap_or_default();
+    let foreign = (FOREIGN_OID..).zip(&catalog.foreign_types);
+    builtin.chain(foreign.map(|(oid, name)| row![oid: oid, typname: name, typnamespace: public])).collect()
+}
+
+fn of_key(table: &Relation, separator: &str, value: fn(usize, &Attribute) -> i64) -> String {
+    table.key().map(|(number, column)| value(number, column).to_string()).collect::<Vec<_>>().join(separator)
+}
+
+pub(super) fn indexes(catalog: &Catalog) -> Vec<Row> {
+    let index = |table: &Relation| {
+        row![
+            indexrelid: table.index_oid(), indrelid: table.oid, indnatts: table.key().count(),
+            indnkeyatts: table.key().count(), indkey: of_key(table, " ", |number, _| number as i64),
+            indcollation: of_key(table, " ", |_, column| collation(column.ty)), indclass: of_key(table, " ", |_, _| 0),
+            indoption: of_key(table, " ", |_, _| 0),
+        ]
+    };
+    catalog.keyed().map(index).collect()
+}
+
+pub(super) fn constraints(catalog: &Catalog) -> Vec<Row> {
+    let constraint = |table: &Relation| {
+        row![
+            oid: table.constraint_oid(), conname: table.key_name(), connamespace: catalog.schema_oid(table),
+            conrelid: table.oid, conindid: table.index_oid(), confupdtype: " ", confdeltype: " ", confmatchtype: " ",
+            conkey: format!("{{{}}}", of_key(table, ",", |number, _| number as i64)),
+        ]
+    };
+    catalog.keyed().map(constraint).collect()
+}
+
+pub(super) fn database(catalog: &Catalog) -> Vec<Row> {
+    vec![row![datname: catalog.context.database_name()]]
+}
+
+pub(super) fn methods(_: &Catalog) -> Vec<Row> {
+    vec![row![oid: HEAP, amname: "heap", amtype: "t"], row![oid: BTREE, amname: "btree", amtype: "i"]]
+}
+
+pub(super) fn collations(_: &Catalog) -> Vec<Row> {
+    vec![
+        row![oid: DEFAULT_COLLATION, collname: "default", collprovider: "d"],
+        row![oid: C_COLLATION, collname: "C", collprovider: "c", collcollate: "C", collctype: "C"],
+    ]
+}
+
+pub(super) fn role(catalog: &Catalog) -> Vec<Row> {
+    vec![row![rolname: catalog.context.user(), usename: catalog.context.user()]]
+}
+
+pub(super) fn settings(catalog: &Catalog) -> Vec<Row> {
+    // Drivers ask for these two.
+    let fixed = [("max_identifier_length", "63"), ("max_index_keys", "32")].map(|(a, b)| (a.to_owned(), b.to_owned()));
+    let settings: std::collections::BTreeMap<_, _> = fixed.into_iter().chain(catalog.context.settings()).collect();
+    settings.iter().map(|(name, value)| row![name: name, setting: value, boot_val: value, reset_val: value]).collect()
+}
+
+pub(super) fn tables(catalog: &Catalog) -> Vec<Row> {
+    let table = |it: &Relation| {
+        row![
+            schemaname: it.origin.schema(), tablename: it.origin.name(), tableowner: catalog.context.user(),
+            hasindexes: it.key().next().is_some(),
+        ]
+    };
+    catalog.relations.values().filter(|relation| !relation.is_view()).map(table).collect()
+}
+
+pub(super) fn views(catalog: &Catalog) -> Vec<Row> {
+    let views = catalog.relations.values().filter(|relation| relation.is_view()).map(|view| &view.origin);
+    views
+        .map(|view| row![schemaname: view.schema(), viewname: view.name(), viewowner: catalog.context.user()])
+        .collect()
+}
+
+pub(super) fn index_definitions(catalog: &Catalog) -> Vec<Row> {
+    let index = |it: &Relation| {
+        row![
+            schemaname: it.origin.schema(), tablename: it.origin.name(), indexname: it.key_name(),
+            indexdef: it.index_definition(&it.full_name()),
+        ]
+    };
+    catalog.keyed().map(index).collect()
+}
+
+/// Nothing is counted.
+pub(super) fn statistics(catalog: &Catalog) -> Vec<Row> {
+    let tables = catalog.relations.values().filter(|relation| matches!(relation.origin, Origin::Table(_)));
+    tables.map(|it| row![relid: it.oid, schemaname: it.origin.schema(), relname: it.origin.name()]).collect()
+}

@@ -1,0 +1,96 @@
+//! The rows of `information_schema`.
+
+use super::rows::{Row, row};
+use super::{Attribute, Catalog, Origin, PG_CATALOG, Relation};
+use crate::console::sql::types::modifier::precision_and_scale;
+use crate::console::sql::types::{
+    BPCHAR, DATE, FLOAT4, FLOAT8, INT2, INT4, INT8, INTERVAL, NUMERIC, TEXT, TIME, TIMESTAMP, TIMESTAMPTZ, VARCHAR,
+};
+
+fn yes_or_no(is_so: bool) -> &'static str {
+    if is_so { "YES" } else { "NO" }
+}
+
+fn takes_writes(relation: &Relation) -> &'static str {
+    yes_or_no(matches!(&relation.origin, Origin::Table(table) if table.is_local))
+}
+
+/// A row about this relation, or about its key.
+fn about(catalog: &Catalog, relation: &Relation, rest: Row) -> Row {
+    let (database, schema) = (catalog.context.database_name(), relation.origin.schema());
+    let mut row = row![
+        table_catalog: database, table_schema: schema, table_name: relation.origin.name(),
+        constraint_catalog: database, constraint_schema: schema, constraint_name: relation.key_name(),
+    ];
+    row.extend(rest);
+    row
+}
+
+pub(super) fn schemata(catalog: &Catalog) -> Vec<Row> {
+    let (database, user) = (catalog.context.database_name(), catalog.context.user());
+    catalog.schemas.keys().map(|name| row![catalog_name: database, schema_name: name, schema_owner: user]).collect()
+}
+
+pub(super) fn tables(catalog: &Catalog) -> Vec<Row> {
+    let kind = |relation: &Relation| if relation.is_view() { "VIEW" } else { "BASE TABLE" };
+    let table = |it| about(catalog, it, row![table_type: kind(it), is_insertable_into: takes_writes(it)]);
+    catalog.relations.values().map(table).collect()
+}
+
+pub(super) fn views(catalog: &Catalog) -> Vec<Row> {
+    catalog.relations.values().filter(|it| it.is_view()).map(|view| about(catalog, view, Row::new())).collect()
+}
+
+pub(super) fn columns(catalog: &Catalog) -> Vec<Row> {
+    let columns = catalog.relations.values().flat_map(|it| it.numbered().map(move |column| (it, column)));
+    let describe = |(relation, (number, column)): (&Relation, (usize, &Attribute))| {
+        let (data_type, schema, name) = match &column.foreign {
+            Some(name) => ("USER-DEFINED".to_owned(), "public", name.as_str()),
+            None if column.ty.element().is_some() => ("ARRAY".to_owned(), PG_CATALOG, column.ty.name()),
+            None => (column.ty.to_string(), PG_CATALOG, column.ty.name()),
+        };
+        let mut row = row![
+            column_name: column.name, ordinal_position: number, is_nullable: yes_or_no(!column.not_null),
+            data_type: data_type, udt_catalog: catalog.context.database_name(), udt_schema: schema, udt_name: name,
+            is_updatable: takes_writes(relation),
+        ];
+        row.extend(column.default.iter().flat_map(|default| row![column_default: default]).chain(sizes(column)));
+        about(catalog, relation, row)
+    };
+    columns.map(describe).collect()
+}
+
+fn sizes(column: &Attribute) -> Row {
+    match (column.ty, column.modifier) {
+        (INT2 | INT4 | INT8, _) => {
+            row![numeric_precision: column.ty.bytes() * 8, numeric_precision_radix: 2, numeric_scale: 0]
+        }
+        (FLOAT4, _) => row![numeric_precision: 24, numeric_precision_radix: 2],
+        (FLOAT8, _) => row![numeric_precision: 53, numeric_precision_radix: 2],
+        (NUMERIC, -1) => row![numeric_precision_radix: 10],
+        (NUMERIC, modifier) => {
+            let (precision, scale) = precision_and_scale(modifier);
+            row![numeric_precision: precision, numeric_precision_radix: 10, numeric_scale: scale]
+        }
+        (TEXT | VARCHAR | BPCHAR, -1) => row![character_octet_length: 1 << 30],
+        (VARCHAR | BPCHAR, modifier) => {
+            row![character_maximum_length: modifier - 4, character_octet_length: (modifier - 4) * 4]
+        }
+        (DATE, _) => row![datetime_precision: 0],
+        (TIME | TIMESTAMP | TIMESTAMPTZ | INTERVAL, digits) => {
+            row![datetime_precision: if digits < 0 { 6 } else { digits }]
+        }
+        _ => Row::new(),
+    }
+}
+
+pub(super) fn constraints(catalog: &Catalog) -> Vec<Row> {
+    catalog.keyed().map(|table| about(catalog, table, row![constraint_type: "PRIMARY KEY"])).collect()
+}
+
+pub(super) fn key_columns(catalog: &Catalog) -> Vec<Row> {
+    let columns = catalog.keyed().flat_map(|table| (1..).zip(table.key()).map(move |column| (table, column)));
+    columns
+        .map(|(table, (at, (_, it)))| about(catalog, table, row![column_name: it.name, ordinal_position: at]))
+        .collect()
+}

@@ -1,0 +1,121 @@
+//! `CREATE TABLE` and `DROP TABLE`.
+
+use super::SqlEngine;
+use super::bind::Binder;
+use super::catalog::{self, Origin};
+use super::errors::{fail, refusal};
+use super::syntax::{ColumnDefinition, Definition, Name};
+use super::types::modifier;
+use crate::console::database::TableColumn;
+use crate::console::engine::{Access, Answer, Context, Description, Prepared};
+use crate::console::error::{Result, SqlError};
+use crate::limits::{SQL_COLUMNS_MAX, SQL_DEPTH_MAX};
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::StreamExt;
+use std::sync::Arc;
+
+type Notices = Vec<(&'static str, String)>;
+
+pub struct Statement {
+    engine: SqlEngine,
+    written: Definition,
+    description: Description,
+}
+
+fn tag(written: &Definition) -> &'static str {
+    if matches!(written, Definition::Create { .. }) { "CREATE TABLE" } else { "DROP TABLE" }
+}
+
+impl Statement {
+    pub fn new(engine: SqlEngine, written: Definition) -> Self {
+        let description = Description { access: Access::Single(tag(&written)), parameters: Vec::new(), fields: None };
+        Self { engine, written, description }
+    }
+}
+
+#[async_trait]
+impl Prepared for Statement {
+    fn description(&self) -> &Description {
+        &self.description
+    }
+
+    async fn execute(&self, _: &[Option<Bytes>], context: &Arc<dyn Context>) -> Result<Answer> {
+        let notices = match self.written.clone() {
+            Definition::Create { table, columns, key, if_not_exists } => {
+                let own = context.clone();
+                let columns = self.engine.workers.run(move |_| table_columns(&*own, &columns, &key)).await?;
+                create(&**context, &table, columns, if_not_exists).await?
+            }
+            Definition::Drop { tables, if_exists } => drop_all(&**context, &tables, if_exists).await?,
+        };
+        Ok(Answer { rows: futures::stream::empty().boxed(), tag: Some(tag(&self.written).to_owned()), notices })
+    }
+}
+
+fn table_columns(context: &dyn Context, columns: &[ColumnDefinition], key: &[String]) -> Result<Vec<TableColumn>> {
+    if columns.len().max(key.len()) > SQL_COLUMNS_MAX {
+        return fail("54011", format!("tables can have at most {SQL_COLUMNS_MAX} columns"));
+    }
+    if let Some(name) = key.iter().find(|name| columns.iter().all(|column| column.name != **name)) {
+        return fail("42703", format!("column \"{name}\" named in key does not exist"));
+    }
+    let define = |(index, ColumnDefinition { name, type_name, not_null, default }): (usize, &ColumnDefinition)| {
+        if columns[..index].iter().any(|other| other.name == *name) {
+            return fail("42701", format!("column \"{name}\" specified more than once"));
+        }
+        if type_name.name.contains("serial") {
+            return Err(
+                refusal("sequences").with_hint("Use uuid DEFAULT gen_random_uuid(), or give the numbers yourself.")
+            );
+        }
+        let (ty, modifier) = modifier::resolve(type_name)?;
+        Binder::new("", context, Vec::new(), SQL_DEPTH_MAX).default_of(name, (ty, modifier), default.as_deref())?;
+        let (type_name, key) = (format!("{}{}", ty.name(), modifier::printed(ty, modifier)), key.contains(name));
+        Ok(TableColumn { name: name.clone(), type_name, key, not_null: *not_null || key, default: default.clone() })
+    };
+    columns.iter().enumerate().map(define).collect()
+}
+
+async fn create(context: &dyn Context, name: &Name, columns: Vec<TableColumn>, if_not_exists: bool) -> Result<Notices> {
+    let database = context.database()?;
+    let schema = database.local_schema();
+    if name.qualifier().is_some_and(|named| named != schema) {
+        return Err(SqlError::new(
+            "42501",
+            format!("cannot create \"{name}\": tables of one's own stand in \"{schema}\""),
+        )
+        .with_hint("Leave the schema out."));
+    }
+    match database.create_table(name.last(), columns).await {
+        Err(error) if error.code == "42P07" && if_not_exists => {
+            return Ok(vec![(error.code, format!("relation \"{}\" already exists, skipping", name.last()))]);
+        }
+        outcome => outcome?,
+    }
+    let hiding = catalog::find(context, name).ok().filter(|found| found.schema() != schema);
+    let notice =
+        |found: Origin| format!("\"{name}\" means the table in {}; write {schema}.{name} for yours", found.schema());
+    Ok(hiding.map(|found| ("00000", notice(found))).into_iter().collect())
+}
+
+/// Looks at all names before it drops the first.
+async fn drop_all(context: &dyn Context, names: &[Name], if_exists: bool) -> Result<Notices> {
+    let (mut tables, mut notices) = (Vec::new(), Vec::new());
+    for name in names {
+        match catalog::find(context, name) {
+            Ok(Origin::Table(table)) if tables.contains(&table) => {}
+            Ok(Origin::Table(table)) => tables.push(table),
+            Ok(_) => return fail("42809", format!("\"{name}\" shows the daemon's state, and cannot be dropped")),
+            Err(error) if error.code != "42P01" => return Err(error),
+            Err(_) if if_exists => notices.push(("00000", format!("table \"{name}\" does not exist, skipping"))),
+            Err(_) => return fail("42P01", format!("table \"{name}\" does not exist")),
+        }
+    }
+    // The database refuses a replicated one: that comes first.
+    tables.sort_by_key(|table| table.is_local);
+    for table in tables {
+        context.database()?.drop_table(&table).await?;
+    }
+    Ok(notices)
+}

@@ -1,0 +1,45 @@
+//! The errors that many parts of the engine give.
+
+use crate::console::error::{Result, SqlError};
+use std::fmt::Display;
+
+pub const TOO_COMPLEX: &str = "54001";
+
+pub fn fail<T>(code: &'static str, message: impl Into<String>) -> Result<T> {
+    Err(SqlError::new(code, message))
+}
+
+/// For what PostgreSQL would answer, and this engine cannot answer in the same way.
+pub fn refusal(what: impl Display) -> SqlError {
+    SqlError::new("0A000", format!("the console does not support {what}")).with_hint("docs/sql.md lists what it does.")
+}
+
+pub fn refuse<T>(what: impl Display) -> Result<T> {
+    Err(refusal(what))
+}
+
+pub fn too_complex<T>() -> Result<T> {
+    Err(SqlError::new(TOO_COMPLEX, "the statement is too long, or nested too deeply")
+        .with_hint("Split it into several statements."))
+}
+
+pub fn out_of_range(what: impl Display) -> SqlError {
+    SqlError::new("22003", format!("{what} out of range"))
+}
+
+pub fn division_by_zero<T>() -> Result<T> {
+    fail("22012", "division by zero")
+}
+
+pub fn bad_input(code: &'static str, type_name: impl Display, text: &str) -> SqlError {
+    SqlError::new(code, format!("invalid input syntax for type {type_name}: \"{}\"", excerpt(text)))
+}
+
+pub fn internal(what: impl Display) -> SqlError {
+    SqlError::new("XX000", format!("the query engine failed: {what}")).with_hint("Please report this statement.")
+}
+
+/// As much of a text as a message should repeat.
+pub fn excerpt(text: &str) -> &str {
+    &text[..text.floor_char_boundary(200)]
+}

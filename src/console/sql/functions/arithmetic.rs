@@ -1,0 +1,179 @@
+//! Numbers. What does not fit its type is an error.
+
+use super::Body::{Refused, Set, Strict, Volatile};
+use super::{Call, Entry, Rows, ok};
+use crate::console::error::Result;
+use crate::console::sql::errors::{division_by_zero, fail};
+use crate::console::sql::types::cast::checked_float;
+use crate::console::sql::types::numeric::{Numeric, Rounding};
+use crate::console::sql::types::text_form::fitted;
+use crate::console::sql::types::{INT4, Value};
+
+const INTEGERS: &str = "int2,int2>int2 int4,int4>int4 int8,int8>int8";
+const FLOATS: &str = "float4,float4>float4 float8,float8>float8 float4,float8>float8 float8,float4>float8";
+const NUMERICS: &str = "numeric,numeric>numeric";
+const INTEGER: &str = "int2>int2 int4>int4 int8>int8";
+const FLOAT: &str = "float8>float8";
+const NUMERIC: &str = "numeric>numeric";
+const PLACES: &str = "numeric>numeric numeric,int4>numeric";
+const NUMBER: &str = "int2>int2 int4>int4 int8>int8 float4>float4 float8>float8 numeric>numeric";
+const SERIES: &str = "int4,int4>int4 int4,int4,int4>int4 int8,int8>int8 int8,int8,int8>int8";
+
+pub(super) const ENTRIES: &[Entry] = &[
+    ("+", INTEGERS, Strict(|call| integer(call, call[0].int().checked_add(call[1].int())))),
+    ("-", INTEGERS, Strict(|call| integer(call, call[0].int().checked_sub(call[1].int())))),
+    ("*", INTEGERS, Strict(|call| integer(call, call[0].int().checked_mul(call[1].int())))),
+    ("/", INTEGERS, Strict(|call| integer(call, call[0].int().checked_div(divisor(call)?)))),
+    ("% mod", INTEGERS, Strict(|call| ok(call[0].int().wrapping_rem(divisor(call)?)))),
+    ("&", INTEGERS, Strict(|call| ok(call[0].int() & call[1].int()))),
+    ("|", INTEGERS, Strict(|call| ok(call[0].int() | call[1].int()))),
+    ("#", INTEGERS, Strict(|call| ok(call[0].int() ^ call[1].int()))),
+    ("~", INTEGER, Strict(|call| ok(!call[0].int()))),
+    ("<<", "int4,int4>int4 int8,int4>int8", Strict(|call| shift(call, i32::wrapping_shl, i64::wrapping_shl))),
+    (">>", "int4,int4>int4 int8,int4>int8", Strict(|call| shift(call, i32::wrapping_shr, i64::wrapping_shr))),
+    ("<< >>", "int2,int4>int2", Refused),
+    ("+", FLOATS, Strict(|call| float(call, call[0].float() + call[1].float(), false))),
+    ("-", FLOATS, Strict(|call| float(call, call[0].float() - call[1].float(), false))),
+    ("*", FLOATS, Strict(|call| float(call, call[0].float() * call[1].float(), call[1].float() != 0.0))),
+    ("/", FLOATS, Strict(divide_floats)),
+    ("+", NUMERICS, Strict(|call| ok(call[0].numeric().plus(call[1].numeric())?))),
+    ("-", NUMERICS, Strict(|call| ok(call[0].numeric().plus(&call[1].numeric().negated())?))),
+    ("*", NUMERICS, Strict(|call| ok(call[0].numeric().times(call[1].numeric())?))),
+    ("/", NUMERICS, Strict(|call| ok(call[0].numeric().divided(call[1].numeric())?))),
+    ("% mod", NUMERICS, Strict(|call| ok(call[0].numeric().remainder(call[1].numeric())?))),
+    ("div", NUMERICS, Strict(|call| ok(call[0].numeric().divided_to(call[1].numeric(), 0, Rounding::ToZero)?))),
+    ("+", NUMBER, Strict(|call| ok(call[0].clone()))),
+    ("-", NUMBER, Strict(negate)),
+    ("abs @", NUMBER, Strict(absolute)),
+    ("round", PLACES, Strict(|call| rounded(call, Rounding::HalfAway))),
+    ("trunc", PLACES, Strict(|call| rounded(call, Rounding::ToZero))),
+    ("floor", NUMERIC, Strict(|call| rounded(call, Rounding::Down))),
+    ("ceil ceiling", NUMERIC, Strict(|call| rounded(call, Rounding::Up))),
+    ("round", FLOAT, Strict(|call| ok(call[0].float().round_ties_even()))),
+    ("trunc", FLOAT, Strict(|call| ok(call[0].float().trunc()))),
+    ("floor", FLOAT, Strict(|call| ok(call[0].float().floor()))),
+    ("ceil ceiling", FLOAT, Strict(|call| ok(call[0].float().ceil()))),
+    ("sign", FLOAT, Strict(|call| ok(call[0].float().partial_cmp(&0.0).map_or(0.0, |sign| f64::from(sign as i8))))),
+    ("sign", NUMERIC, Strict(sign)),
+    ("scale", "numeric>int4", Strict(|call| ok(call[0].numeric().scale().map(i64::from)))),
+    ("trim_scale", NUMERIC, Strict(|call| ok(call[0].numeric().trimmed()?))),
+    ("sqrt", NUMERIC, Strict(|call| ok(call[0].numeric().square_root()?))),
+    ("sqrt", FLOAT, Strict(square_root)),
+    ("^ power pow", "float8,float8>float8", Strict(power)),
+    ("exp", FLOAT, Strict(|call| float(call, call[0].float().exp(), call[0].float().is_finite()))),
+    ("ln", FLOAT, Strict(|call| ok(positive(call)?.ln()))),
+    ("log log10", FLOAT, Strict(|call| ok(positive(call)?.log10()))),
+    ("^ power pow log", NUMERICS, Refused),
+    ("exp ln log log10", NUMERIC, Refused),
+    ("pi", ">float8", Strict(|_| ok(std::f64::consts::PI))),
+    ("random", ">float8", Volatile(|_| ok(fraction(super::system::random_bits())))),
+    ("generate_series", SERIES, Set(series)),
+    ("generate_series", "numeric,numeric>numeric numeric,numeric,numeric>numeric", Set(numeric_series)),
+];
+
+fn integer(call: &Call<'_>, result: Option<i64>) -> Result<Value> {
+    ok(fitted(call.ty, result)?)
+}
+
+fn divisor(call: &Call<'_>) -> Result<i64> {
+    if call[1].int() == 0 { division_by_zero() } else { Ok(call[1].int()) }
+}
+
+fn shift(call: &Call<'_>, narrow: fn(i32, u32) -> i32, wide: fn(i64, u32) -> i64) -> Result<Value> {
+    let (number, places) = (call[0].int(), call[1].int() as u32);
+    ok(if call.ty == INT4 { narrow(number as i32, places).into() } else { wide(number, places) })
+}
+
+fn float(call: &Call<'_>, result: f64, may_underflow: bool) -> Result<Value> {
+    let is_finite = call.values.iter().all(|value| value.float().is_finite());
+    checked_float(call.ty, result, is_finite, may_underflow && call[0].float() != 0.0)
+}
+
+fn divide_floats(call: &Call<'_>) -> Result<Value> {
+    let (dividend, divisor) = (call[0].float(), call[1].float());
+    if divisor == 0.0 && !dividend.is_nan() {
+        return division_by_zero();
+    }
+    float(call, dividend / divisor, divisor.is_finite())
+}
+
+fn negate(call: &Call<'_>) -> Result<Value> {
+    match &call[0] {
+        Value::Float(number) => ok(-number),
+        Value::Numeric(number) => ok(number.negated()),
+        number => integer(call, number.int().checked_neg()),
+    }
+}
+
+fn absolute(call: &Call<'_>) -> Result<Value> {
+    match &call[0] {
+        Value::Float(number) => ok(number.abs()),
+        number if number.int() < 0 || number.numeric().sign() < 0 => negate(call),
+        number => ok(number.clone()),
+    }
+}
+
+fn sign(call: &Call<'_>) -> Result<Value> {
+    ok(match call[0].numeric() {
+        Numeric::NaN => Numeric::NaN,
+        number => Numeric::whole(number.sign()),
+    })
+}
+
+fn rounded(call: &Call<'_>, rounding: Rounding) -> Result<Value> {
+    ok(call[0].numeric().rounded(call[1].int(), rounding)?)
+}
+
+fn square_root(call: &Call<'_>) -> Result<Value> {
+    match call[0].float() {
+        number if number < 0.0 => fail("2201F", "cannot take square root of a negative number"),
+        number => ok(number.sqrt()),
+    }
+}
+
+fn power(call: &Call<'_>) -> Result<Value> {
+    let (base, exponent) = (call[0].float(), call[1].float());
+    if (base == 0.0 && exponent < 0.0) || (base < 0.0 && exponent.floor() < exponent) {
+        return fail("2201F", format!("{base} raised to the power of {exponent} is undefined"));
+    }
+    float(call, base.powf(exponent), base.is_finite() && exponent.is_finite())
+}
+
+fn positive(call: &Call<'_>) -> Result<f64> {
+    match call[0].float() {
+        number if number <= 0.0 => fail("2201E", "cannot take logarithm of zero or a negative number"),
+        number => Ok(number),
+    }
+}
+
+fn fraction(bits: u128) -> f64 {
+    (bits >> 75) as f64 / (1_u64 << 53) as f64
+}
+
+pub(super) fn zero_step<T>() -> Result<T> {
+    fail("22023", "step size cannot equal zero")
+}
+
+fn series(call: &Call<'_>) -> Result<Rows> {
+    let (end, step) = (call[1].int(), if call[2].is_null() { 1 } else { call[2].int() });
+    if step == 0 {
+        return zero_step();
+    }
+    let numbers = std::iter::successors(Some(call[0].int()), move |number| number.checked_add(step));
+    let numbers = numbers.take_while(move |number| number.cmp(&end) != step.cmp(&0));
+    Ok(Box::new(numbers.map(|number| Ok(vec![number.into()]))))
+}
+
+fn numeric_series(call: &Call<'_>) -> Result<Rows> {
+    if call.values.iter().any(|value| value.numeric().scale().is_none()) {
+        return fail("22023", "a series cannot have NaN or infinity as a bound or step");
+    }
+    let step = if call[2].is_null() { Numeric::whole(1) } else { call[2].numeric().clone() };
+    let (end, sign) = (call[1].numeric().clone(), step.sign());
+    if sign == 0 {
+        return zero_step();
+    }
+    let numbers = std::iter::successors(Some(call[0].numeric().clone()), move |number| number.plus(&step).ok());
+    let numbers = numbers.take_while(move |number| number.compare(&end) as i64 != sign);
+    Ok(Box::new(numbers.map(|number| Ok(vec![number.into()]))))
+}

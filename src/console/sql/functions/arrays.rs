@@ -1,0 +1,113 @@
+//! Arrays of one dimension.
+
+use super::Body::{Lenient, Set, Strict};
+use super::strings::joined;
+use super::{Call, Entry, Rows, ok, rows_of};
+use crate::console::error::Result;
+use crate::console::sql::errors::fail;
+use crate::console::sql::types::array::Array;
+use crate::console::sql::types::{TEXT, Value, order};
+use crate::limits::SQL_ARRAY_ELEMENTS_MAX;
+use std::collections::HashSet;
+
+const BOUND: &str = "anyarray,int4>int4";
+const PAIR: &str = "anyarray,anyarray>bool";
+
+pub(super) const ENTRIES: &[Entry] = &[
+    ("[]", "anyarray,int4>anyelement", Strict(element)),
+    ("array_lower", BOUND, Strict(|call| ok(dimension(call)?.map(|array| array.lower)))),
+    ("array_upper", BOUND, Strict(|call| ok(dimension(call)?.map(|array| array.upper())))),
+    ("array_length", BOUND, Strict(|call| ok(dimension(call)?.map(|array| array.values.len() as i64)))),
+    ("cardinality", "anyarray>int4", Strict(|call| ok(array(call, 0)?.values.len() as i64))),
+    ("|| array_cat", "anyarray,anyarray>anyarray", Lenient(concatenate)),
+    ("|| array_append", "anyarray,anyelement>anyarray", Lenient(|call| insert(call, 0))),
+    ("|| array_prepend", "anyelement,anyarray>anyarray", Lenient(|call| insert(call, 1))),
+    ("@>", PAIR, Strict(|call| ok(found(call, 1, 0)?.iter().all(|it| *it)))),
+    ("<@", PAIR, Strict(|call| ok(found(call, 0, 1)?.iter().all(|it| *it)))),
+    ("&&", PAIR, Strict(|call| ok(found(call, 0, 1)?.contains(&true)))),
+    ("array_position", "anyarray,anyelement>int4", Lenient(position)),
+    ("array_to_string", "anyarray,text>text anyarray,text,text>text", Lenient(to_string)),
+    ("string_to_array", "text,text>_text", Lenient(from_string)),
+    ("unnest", "anyarray>anyelement", Set(|call| Ok(rows_of(array(call, 0)?.values)))),
+    ("generate_subscripts", BOUND, Set(subscripts)),
+    ("_pg_expandarray", "anyarray>x:anyelement,n:int4", Set(numbered)),
+];
+
+/// Empty for NULL.
+fn array(call: &Call<'_>, index: usize) -> Result<Array> {
+    Array::read(call.type_of(index), if call[index].is_null() { "{}" } else { call[index].text() })
+}
+
+fn dimension(call: &Call<'_>) -> Result<Option<Array>> {
+    Ok(Some(array(call, 0)?).filter(|array| call[1].int() == 1 && !array.values.is_empty()))
+}
+
+fn element(call: &Call<'_>) -> Result<Value> {
+    let array = array(call, 0)?;
+    ok(usize::try_from(call[1].int() - array.lower).ok().and_then(|index| array.values.get(index)).cloned())
+}
+
+fn concatenate(call: &Call<'_>) -> Result<Value> {
+    let (mut first, second) = (array(call, 0)?, array(call, 1)?);
+    if first.values.is_empty() && !call[1].is_null() {
+        return ok(second);
+    }
+    first.values.extend(second.values);
+    ok((!call[0].is_null()).then_some(first))
+}
+
+fn insert(call: &Call<'_>, index: usize) -> Result<Value> {
+    let mut array = array(call, index)?;
+    array.values.insert(if index == 0 { array.values.len() } else { 0 }, call[1 - index].clone());
+    ok(array)
+}
+
+fn keys(array: &Array) -> Result<Vec<Value>> {
+    order::check(array.element, false)?;
+    array.values.iter().map(|value| order::key(array.element, value)).collect()
+}
+
+/// For each element of one array, whether the other has it.
+fn found(call: &Call<'_>, each: usize, within: usize) -> Result<Vec<bool>> {
+    let within: HashSet<_> = keys(&array(call, within)?)?.into_iter().collect();
+    Ok(keys(&array(call, each)?)?.iter().map(|key| !key.is_null() && within.contains(key)).collect())
+}
+
+fn position(call: &Call<'_>) -> Result<Value> {
+    let array = array(call, 0)?;
+    let wanted = order::key(array.element, &call[1])?;
+    ok(keys(&array)?.iter().position(|key| *key == wanted).map(|index| index as i64 + array.lower))
+}
+
+fn to_string(call: &Call<'_>) -> Result<Value> {
+    if call[0].is_null() || call[1].is_null() {
+        return Ok(Value::Null);
+    }
+    let array = array(call, 0)?;
+    joined(
+        array.values.iter().map(|it| if it.is_null() { (TEXT, &call[2]) } else { (array.element, it) }),
+        call[1].text(),
+    )
+}
+
+fn from_string(call: &Call<'_>) -> Result<Value> {
+    let (text, most) = (call[0].text(), SQL_ARRAY_ELEMENTS_MAX + 1);
+    let parts: Vec<Value> = match &call[1] {
+        _ if text.is_empty() => Vec::new(),
+        Value::Null => text.chars().take(most).map(|letter| letter.to_string().into()).collect(),
+        separator if separator.text().is_empty() => vec![text.into()],
+        separator => text.split(separator.text()).take(most).map(Value::from).collect(),
+    };
+    if parts.len() == most {
+        return fail("54000", format!("an array has more than {SQL_ARRAY_ELEMENTS_MAX} elements"));
+    }
+    ok((!call[0].is_null()).then(|| Array::of(TEXT, parts)))
+}
+
+fn subscripts(call: &Call<'_>) -> Result<Rows> {
+    Ok(rows_of(dimension(call)?.iter().flat_map(|array| array.lower..=array.upper()).map(Value::Int).collect()))
+}
+
+fn numbered(call: &Call<'_>) -> Result<Rows> {
+    Ok(Box::new(array(call, 0)?.values.into_iter().zip(1..).map(|(value, number)| Ok(vec![value, Value::Int(number)]))))
+}

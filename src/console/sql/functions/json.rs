@@ -1,0 +1,120 @@
+//! Looking into `json` and `jsonb`, and making them.
+
+use super::Body::{Lenient, Set, Strict};
+use super::{Call, Entry, Rows, ok, rows_of};
+use crate::console::error::Result;
+use crate::console::sql::errors::fail;
+use crate::console::sql::types::array::Array;
+use crate::console::sql::types::json::{self, Json};
+use crate::console::sql::types::text_form::parse;
+use crate::console::sql::types::{TEXT, Value};
+
+pub(super) const ENTRIES: &[Entry] = &[
+    ("->", "json,text>json json,int4>json jsonb,text>jsonb jsonb,int4>jsonb", Strict(step)),
+    ("->>", "json,text>text json,int4>text jsonb,text>text jsonb,int4>text", Strict(step)),
+    ("#>", "json,_text>json jsonb,_text>jsonb", Strict(path)),
+    ("#>>", "json,_text>text jsonb,_text>text", Strict(path)),
+    ("?", "jsonb,text>bool", Strict(has)),
+    ("json_typeof", "json>text", Strict(kind)),
+    ("jsonb_typeof", "jsonb>text", Strict(kind)),
+    ("json_array_length", "json>int4", Strict(|call| ok(elements(call)?.len() as i64))),
+    ("jsonb_array_length", "jsonb>int4", Strict(|call| ok(elements(call)?.len() as i64))),
+    ("json_array_elements", "json>value:json", Set(each)),
+    ("jsonb_array_elements", "jsonb>value:jsonb", Set(each)),
+    ("json_array_elements_text", "json>value:text", Set(each)),
+    ("jsonb_array_elements_text", "jsonb>value:text", Set(each)),
+    ("to_json", "any>json", Strict(convert)),
+    ("to_jsonb", "any>jsonb", Strict(convert)),
+    ("json_build_object", ">json any...>json", Lenient(object)),
+    ("jsonb_build_object", ">jsonb any...>jsonb", Lenient(object)),
+];
+
+/// A part of a document as the call's type.
+fn result(call: &Call<'_>, part: Option<&str>) -> Result<Value> {
+    match part.filter(|_| call.ty == TEXT).map(Json::open).transpose()? {
+        Some(Json::String(text)) => ok(text),
+        Some(Json::Plain("null")) => Ok(Value::Null),
+        _ => ok(part),
+    }
+}
+
+fn child<'a>(document: &'a str, name: Option<&str>, index: Option<i64>) -> Result<Option<&'a str>> {
+    let raw = match (Json::open(document)?, name, index) {
+        (Json::Object(members), Some(name), _) => members.get(name).copied(),
+        (Json::Array(elements), _, Some(index)) => {
+            let index = usize::try_from(if index < 0 { index + elements.len() as i64 } else { index });
+            index.ok().and_then(|index| elements.get(index)).copied()
+        }
+        _ => None,
+    };
+    Ok(raw.map(|raw| raw.get()))
+}
+
+fn step(call: &Call<'_>) -> Result<Value> {
+    let document = call[0].text();
+    match &call[1] {
+        // `jsonb` holds a lone value as an array of one.
+        Value::Int(0 | -1) if call.type_of(0).name() == "jsonb" && !document.starts_with(['[', '{']) => {
+            result(call, Some(document))
+        }
+        Value::Int(index) => result(call, child(document, None, Some(*index))?),
+        name => result(call, child(document, Some(name.text()), None)?),
+    }
+}
+
+fn path(call: &Call<'_>) -> Result<Value> {
+    let mut part = Some(call[0].text().trim_ascii());
+    for name in Array::read(call.type_of(1), call[1].text())?.values {
+        let Some(document) = part.filter(|_| !name.is_null()) else { return Ok(Value::Null) };
+        part = child(document, Some(name.text()), name.text().parse::<i32>().ok().map(i64::from))?;
+    }
+    result(call, part)
+}
+
+fn has(call: &Call<'_>) -> Result<Value> {
+    ok(match Json::open(call[0].text())? {
+        Json::Object(members) => members.contains_key(call[1].text()),
+        Json::Array(elements) => elements.iter().any(|element| element.get() == json::string(call[1].text())),
+        Json::String(text) => text == call[1].text(),
+        Json::Plain(_) => false,
+    })
+}
+
+fn kind(call: &Call<'_>) -> Result<Value> {
+    ok(match call[0].text().trim_ascii_start().bytes().next() {
+        Some(b'{') => "object",
+        Some(b'[') => "array",
+        Some(b'"') => "string",
+        Some(b't' | b'f') => "boolean",
+        Some(b'n') => "null",
+        _ => "number",
+    })
+}
+
+fn elements<'a>(call: &'a Call<'_>) -> Result<Vec<&'a str>> {
+    match Json::open(call[0].text())? {
+        Json::Array(elements) => Ok(elements.into_iter().map(|raw| raw.get()).collect()),
+        _ => fail("22023", "the JSON value is not an array"),
+    }
+}
+
+fn each(call: &Call<'_>) -> Result<Rows> {
+    elements(call)?.into_iter().map(|element| result(call, Some(element))).collect::<Result<_>>().map(rows_of)
+}
+
+fn convert(call: &Call<'_>) -> Result<Value> {
+    parse(call.ty, &json::of(call.type_of(0), &call[0])?)
+}
+
+fn object(call: &Call<'_>) -> Result<Value> {
+    let (mut arguments, mut members) = (call.typed(), Vec::new());
+    while let Some((name_type, name)) = arguments.next() {
+        let Some((ty, value)) = arguments.next().filter(|_| !name.is_null()) else {
+            return fail("22023", "the arguments must be pairs of a key that is not NULL and a value");
+        };
+        let name = json::of(name_type, name)?;
+        let name = if name.starts_with('"') { name } else { json::string(&name) };
+        members.push(format!("{name} : {}", json::of(ty, value)?));
+    }
+    parse(call.ty, &format!("{{{}}}", members.join(", ")))
+}

@@ -1,0 +1,143 @@
+//! Which function a call means, by PostgreSQL's rules ("Type Conversion" in its manual).
+
+use super::{Body, ENTRIES, Overload};
+use crate::console::error::{Result, SqlError};
+use crate::console::sql::errors::refuse;
+use crate::console::sql::types::cast::{common, is_implicit};
+use crate::console::sql::types::{ANY, ANYARRAY, ANYELEMENT, ANYNONARRAY, FOREIGN, TEXT, Type, UNKNOWN};
+use rustc_hash::FxHashMap;
+use std::sync::LazyLock;
+
+static OVERLOADS: LazyLock<FxHashMap<&str, Vec<Overload>>> = LazyLock::new(|| {
+    let mut overloads = FxHashMap::<_, Vec<_>>::default();
+    for (names, signatures, body) in ENTRIES.into_iter().flatten() {
+        for name in names.split(' ') {
+            let read = signatures.split_ascii_whitespace().map(|signature| overload(name, signature, *body));
+            overloads.entry(name).or_default().extend(read);
+        }
+    }
+    overloads
+});
+
+fn overload(name: &'static str, signature: &'static str, body: Body) -> Overload {
+    let ty = |name: &str| Type::named(name.trim_end_matches('.')).unwrap_or(FOREIGN);
+    let (parameters, results) = signature.split_once('>').unwrap_or_default();
+    let results = results.split(',').map(|result| result.split_once(':').unwrap_or(("", result)));
+    Overload {
+        name,
+        parameters: parameters.split_terminator(',').map(ty).collect(),
+        is_variadic: parameters.ends_with("..."),
+        results: results.map(|(name, result)| (name, ty(result))).collect(),
+        body,
+    }
+}
+
+pub struct Resolved {
+    pub overload: &'static Overload,
+    /// What the arguments are cast to.
+    pub parameters: Vec<Type>,
+    /// One without a name, or the columns of a function that has several.
+    pub results: Vec<(&'static str, Type)>,
+}
+
+impl Overload {
+    fn declared(&self, index: usize) -> Type {
+        self.parameters.get(index).or(self.parameters.last()).copied().unwrap_or(ANY)
+    }
+
+    fn fit(&'static self, given: &[Type]) -> Option<Resolved> {
+        if given.len() != self.parameters.len() && !(self.is_variadic && given.len() > self.parameters.len()) {
+            return None;
+        }
+        let pairs = || given.iter().enumerate().map(|(index, ty)| (*ty, self.declared(index)));
+        let elements = pairs().map(|pair| match pair {
+            (ty, ANYELEMENT) => Some(ty),
+            (ty, ANYARRAY) if ty != UNKNOWN => ty.element(),
+            _ => Some(UNKNOWN),
+        });
+        let element = common(elements.collect::<Option<Vec<_>>>()?).ok()?;
+        let concrete = |declared| if declared == ANYARRAY { element.array() } else { Some(element) };
+        let parameters = pairs().map(|(ty, declared)| match declared {
+            ANY => Some(if ty == UNKNOWN { TEXT } else { ty }),
+            ANYNONARRAY => ty.element().is_none().then_some(TEXT),
+            ANYARRAY | ANYELEMENT => concrete(declared),
+            _ => is_implicit(ty, declared).then_some(declared),
+        });
+        let results = self.results.iter().map(|(name, ty)| match *ty {
+            ANYARRAY | ANYELEMENT => Some((*name, concrete(*ty)?)),
+            ty => Some((*name, ty)),
+        });
+        let (parameters, results) = (parameters.collect::<Option<_>>()?, results.collect::<Option<_>>()?);
+        Some(Resolved { overload: self, parameters, results })
+    }
+}
+
+pub fn is_known(name: &str) -> bool {
+    OVERLOADS.contains_key(name)
+}
+
+/// Keeps the candidates whose parameters fit most often.
+fn keep_best(candidates: &mut Vec<Resolved>, given: &[Type], fits: &dyn Fn(usize, Type, Type) -> bool) {
+    let score = |it: &Resolved| (0..given.len()).filter(|at| fits(*at, given[*at], it.overload.declared(*at))).count();
+    let best = candidates.iter().map(score).max();
+    candidates.retain(|candidate| Some(score(candidate)) == best);
+}
+
+pub fn resolve(name: &str, given: &[Type]) -> Result<Resolved> {
+    let is_operator = !name.contains(char::is_alphabetic);
+    let mut candidates: Vec<_> = OVERLOADS.get(name).into_iter().flatten().filter_map(|it| it.fit(given)).collect();
+    let known = given.iter().copied().find(|ty| *ty != UNKNOWN);
+    let is_twice_known = |it: &Resolved| it.overload.parameters.iter().all(|ty| Some(*ty) == known);
+    if is_operator && given.contains(&UNKNOWN) && candidates.iter().any(is_twice_known) {
+        candidates.retain(is_twice_known);
+    }
+    keep_best(&mut candidates, given, &|_, ty, declared| ty == declared);
+    keep_best(&mut candidates, given, &|_, ty, declared| {
+        ty == declared || (declared.is_preferred() && declared.category() == ty.category())
+    });
+    keep_best(&mut candidates, given, &|_, ty, declared| ty == UNKNOWN && declared.is_string());
+    let category = |at| {
+        let mut all = candidates.iter().map(|it| it.overload.declared(at).category());
+        all.next().filter(|first| all.all(|other| other == *first))
+    };
+    let categories: Vec<_> = (0..given.len()).map(category).collect();
+    keep_best(&mut candidates, given, &|at, ty, it| ty == UNKNOWN && it.is_preferred() && categories[at].is_some());
+    if let (Some(known), true) = (known, candidates.len() > 1) {
+        let assumed: Vec<_> = given.iter().map(|ty| if *ty == UNKNOWN { known } else { *ty }).collect();
+        if candidates.iter().any(|it| it.overload.fit(&assumed).is_some()) {
+            candidates.retain(|it| it.overload.fit(&assumed).is_some());
+        }
+    }
+    only(candidates, name, given, is_operator)
+}
+
+fn only(mut candidates: Vec<Resolved>, name: &str, given: &[Type], is_operator: bool) -> Result<Resolved> {
+    let types = || given.iter().map(Type::to_string).collect::<Vec<_>>();
+    let (code, fault) = match (candidates.pop(), candidates.is_empty()) {
+        (Some(Resolved { overload: Overload { body: Body::Refused, .. }, .. }), true) => {
+            return refuse(format_args!("{name} for ({})", types().join(", ")));
+        }
+        (Some(resolved), true) => return Ok(resolved),
+        (Some(_), false) => ("42725", "is not unique"),
+        (None, _) => ("42883", "does not exist"),
+    };
+    let message = match (is_operator, given) {
+        (true, [operand]) => format!("operator {fault}: {name} {operand}"),
+        (true, _) => format!("operator {fault}: {}", types().join(&format!(" {name} "))),
+        (false, _) => format!("function {name}({}) {fault}", types().join(", ")),
+    };
+    Err(SqlError::new(code, message).with_hint("Add casts. docs/sql.md lists the functions that the console has."))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{FOREIGN, OVERLOADS};
+
+    #[test]
+    fn every_signature_names_types_that_exist() {
+        for overload in OVERLOADS.values().flatten() {
+            let mut types = overload.parameters.iter().chain(overload.results.iter().map(|(_, ty)| ty));
+            assert!(types.all(|ty| *ty != FOREIGN), "{}", overload.name);
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! Texts. Positions count characters from 1.
+
+use super::Body::{Lenient, Refused, Strict};
+use super::{Call, Entry, ok};
+use crate::console::error::Result;
+use crate::console::sql::errors::{fail, refuse};
+use crate::console::sql::syntax::words::quoted;
+use crate::console::sql::types::Value;
+use crate::console::sql::types::text_form::{hex, print};
+use crate::limits::SQL_VALUE_BYTES_MAX;
+use md5::{Digest, Md5};
+
+const TRIMMED: &str = "text>text text,text>text";
+const PADDED: &str = "text,int4>text text,int4,text>text";
+
+pub(super) const ENTRIES: &[Entry] = &[
+    ("||", "text,text>text anynonarray,text>text text,anynonarray>text", Strict(|call| joined(call.typed(), ""))),
+    (
+        "||",
+        "bytea,bytea>bytea",
+        Strict(|call| ok(call[0].text().to_owned() + call[1].text().trim_start_matches("\\x"))),
+    ),
+    ("||", "jsonb,jsonb>jsonb varbit,varbit>varbit tsvector,tsvector>tsvector tsquery,tsquery>tsquery", Refused),
+    ("concat", "any...>text", Lenient(|call| joined(call.typed(), ""))),
+    ("concat_ws", "text,any...>text", Lenient(with_separator)),
+    ("length char_length character_length", "text>int4", Strict(|call| ok(length(call[0].text())))),
+    ("octet_length", "text>int4 bpchar>int4", Strict(|call| ok(call[0].text().len() as i64))),
+    ("length octet_length", "bytea>int4", Strict(|call| ok(call[0].text().len() as i64 / 2 - 1))),
+    ("lower", "text>text", Strict(|call| ok(lower(call[0].text())))),
+    ("upper", "text>text", Strict(|call| ok(upper(call[0].text())))),
+    ("substring substr", "text,int4>text text,int4,int4>text", Strict(substring)),
+    ("left", "text,int4>text", Strict(|call| ok(cut(call, call[1].int()).0))),
+    ("right", "text,int4>text", Strict(|call| ok(if call[1].int() == 0 { "" } else { cut(call, -call[1].int()).1 }))),
+    ("btrim", TRIMMED, Strict(|call| ok(call[0].text().trim_matches(trimmed(call))))),
+    ("ltrim", TRIMMED, Strict(|call| ok(call[0].text().trim_start_matches(trimmed(call))))),
+    ("rtrim", TRIMMED, Strict(|call| ok(call[0].text().trim_end_matches(trimmed(call))))),
+    ("lpad", PADDED, Strict(|call| padded(call).and_then(|(text, padding)| ok(padding + text)))),
+    ("rpad", PADDED, Strict(|call| padded(call).and_then(|(text, padding)| ok(text.to_owned() + &padding)))),
+    ("position strpos", "text,text>int4", Strict(position)),
+    ("starts_with", "text,text>bool", Strict(|call| ok(call[0].text().starts_with(call[1].text())))),
+    ("replace", "text,text,text>text", Strict(replace)),
+    ("translate", "text,text,text>text", Strict(translate)),
+    ("split_part", "text,text,int4>text", Strict(split_part)),
+    ("repeat", "text,int4>text", Strict(repeat)),
+    ("reverse", "text>text", Strict(|call| ok(call[0].text().chars().rev().collect::<String>()))),
+    ("ascii", "text>int4", Strict(|call| ok(call[0].text().chars().next().map_or(0, |first| first as i64)))),
+    ("chr", "int4>text", Strict(character)),
+    ("md5", "text>text", Strict(|call| ok(hex(&Md5::digest(call[0].text()))))),
+    ("quote_ident", "text>text", Strict(|call| ok(quoted(call[0].text())))),
+    ("quote_literal", "text>text anynonarray>text", Strict(|call| ok(literal(call[0].text())))),
+    ("format", "text>text text,any...>text", Lenient(format)),
+];
+
+/// Called before a text is made that may be far longer than the arguments.
+pub(super) fn check_size(bytes: usize) -> Result {
+    if bytes > SQL_VALUE_BYTES_MAX {
+        return fail("54000", format!("a computed value has more than {SQL_VALUE_BYTES_MAX} bytes"));
+    }
+    Ok(())
+}
+
+fn length(text: &str) -> i64 {
+    text.chars().count() as i64
+}
+
+/// Letter by letter, as the C library does it.
+pub(super) fn lower(text: &str) -> String {
+    text.chars().map(|letter| letter.to_lowercase().next().unwrap_or(letter)).collect()
+}
+
+fn upper(text: &str) -> String {
+    let single = |letter: char| Some(letter.to_uppercase()).filter(|it| it.len() == 1).and_then(|mut it| it.next());
+    text.chars().map(|letter| single(letter).unwrap_or(letter)).collect()
+}
+
+pub(super) fn joined<'a>(
+    values: impl Iterator<Item = (crate::console::sql::types::Type, &'a Value)>,
+    separator: &str,
+) -> Result<Value> {
+    let parts: Vec<_> = values.filter(|(_, value)| !value.is_null()).map(|(ty, value)| print(ty, value)).collect();
+    check_size(parts.iter().map(|part| part.len() + separator.len()).sum())?;
+    ok(parts.join(separator))
+}
+
+fn with_separator(call: &Call<'_>) -> Result<Value> {
+    if call[0].is_null() { Ok(Value::Null) } else { joined(call.typed().skip(1), call[0].text()) }
+}
+
+fn split_after(text: &str, letters: i64) -> (&str, &str) {
+    text.split_at(text.char_indices().nth(letters.max(0) as usize).map_or(text.len(), |(at, _)| at))
+}
+
+/// A negative place counts from the end.
+fn cut<'a>(call: &'a Call<'_>, place: i64) -> (&'a str, &'a str) {
+    split_after(call[0].text(), if place < 0 { length(call[0].text()) + place } else { place })
+}
+
+fn substring(call: &Call<'_>) -> Result<Value> {
+    let start = call[1].int() - 1;
+    match call[2] {
+        Value::Int(..0) => fail("22011", "negative substring length not allowed"),
+        Value::Int(letters) => ok(split_after(split_after(call[0].text(), start + letters).0, start).1),
+        _ => ok(split_after(call[0].text(), start).1),
+    }
+}
+
+fn or_space(value: &Value) -> &str {
+    if value.is_null() { " " } else { value.text() }
+}
+
+fn trimmed(call: &Call<'_>) -> impl Fn(char) -> bool {
+    let letters: std::collections::BTreeSet<_> = or_space(&call[1]).chars().collect();
+    move |letter| letters.contains(&letter)
+}
+
+fn padded<'a>(call: &'a Call<'_>) -> Result<(&'a str, String)> {
+    let text = split_after(call[0].text(), call[1].int()).0;
+    let missing = (call[1].int() - length(text)).max(0) as usize;
+    check_size(missing)?;
+    Ok((text, or_space(&call[2]).chars().cycle().take(missing).collect()))
+}
+
+fn position(call: &Call<'_>) -> Result<Value> {
+    ok(call[0].text().find(call[1].text()).map_or(0, |at| length(&call[0].text()[..at]) + 1))
+}
+
+fn replace(call: &Call<'_>) -> Result<Value> {
+    let (text, old, new) = (call[0].text(), call[1].text(), call[2].text());
+    if old.is_empty() {
+        return ok(text);
+    }
+    check_size(text.matches(old).count().saturating_mul(new.len()))?;
+    ok(text.replace(old, new))
+}
+
+fn translate(call: &Call<'_>) -> Result<Value> {
+    let (mut new, mut map) = (call[2].text().chars(), std::collections::BTreeMap::new());
+    for old in call[1].text().chars() {
+        map.entry(old).or_insert(new.next());
+    }
+    ok(call[0].text().chars().filter_map(|letter| *map.get(&letter).unwrap_or(&Some(letter))).collect::<String>())
+}
+
+fn split_part(call: &Call<'_>) -> Result<Value> {
+    let (text, separator, place) = (call[0].text(), call[1].text(), call[2].int());
+    if place == 0 {
+        return fail("22023", "field position must not be zero");
+    }
+    if separator.is_empty() {
+        return ok(if place.abs() == 1 { text } else { "" });
+    }
+    let index = if place > 0 { place - 1 } else { text.split(separator).count() as i64 + place };
+    ok(usize::try_from(index).ok().and_then(|index| text.split(separator).nth(index)).unwrap_or(""))
+}
+
+fn repeat(call: &Call<'_>) -> Result<Value> {
+    let times = call[1].int().max(0) as usize;
+    check_size(call[0].text().len().saturating_mul(times))?;
+    ok(call[0].text().repeat(times))
+}
+
+fn character(call: &Call<'_>) -> Result<Value> {
+    match u32::try_from(call[0].int()).map(char::from_u32) {
+        Ok(Some(letter @ '\u{1}'..)) => ok(letter.to_string()),
+        Ok(_) => fail("54000", "requested character not valid for encoding"),
+        Err(_) => fail("22023", "character number must be positive"),
+    }
+}
+
+fn literal(text: &str) -> String {
+    format!("{}'{}'", if text.contains('\\') { "E" } else { "" }, text.replace('\\', "\\\\").replace('\'', "''"))
+}
+
+fn format(call: &Call<'_>) -> Result<Value> {
+    let (mut out, mut letters, mut arguments) = (String::new(), call[0].text().chars(), call.typed().skip(1));
+    while let Some(letter) = letters.next() {
+        let kind = if letter == '%' { letters.next() } else { Some('%') };
+        if kind == Some('%') {
+            out.push(letter);
+            continue;
+        }
+        out += &match (kind, arguments.next()) {
+            (_, None) => return fail("22023", "too few arguments for format()"),
+            (Some('s'), Some((ty, value))) => print(ty, value).into_owned(),
+            (Some('I'), Some((_, Value::Null))) => return fail("22004", "NULL cannot be formatted as an identifier"),
+            (Some('I'), Some((ty, value))) => quoted(&print(ty, value)),
+            (Some('L'), Some((_, Value::Null))) => "NULL".to_owned(),
+            (Some('L'), Some((ty, value))) => literal(&print(ty, value)),
+            _ => return refuse("specifiers in format() but %s, %I and %L"),
+        };
+    }
+    ok((!call[0].is_null()).then_some(out))
+}

@@ -1,0 +1,160 @@
+//! The session and the catalogue.
+
+use super::Body::{Lenient, Set, Strict, Volatile};
+use super::{Call, Entry, Rows, ok};
+use crate::console::error::{Result, SqlError};
+use crate::console::sql::catalog::{Origin, Relation};
+use crate::console::sql::errors::fail;
+use crate::console::sql::syntax::parse_name;
+use crate::console::sql::syntax::words::{RESERVED, SPECIAL, quoted};
+use crate::console::sql::types::array::Array;
+use crate::console::sql::types::text_form::parse_uuid;
+use crate::console::sql::types::{NAME, REGCLASS, REGTYPE, TEXT, Value};
+use rand::{Rng, SeedableRng};
+use std::cell::RefCell;
+
+const PRIVILEGES: &str = "text,text>bool oid,text>bool name,text,text>bool name,oid,text>bool";
+const COLUMN_PRIVILEGES: &str = "text,text,text>bool oid,text,text>bool oid,int2,text>bool name,text,text,text>bool";
+const VISIBLE: &str = "pg_type_is_visible pg_function_is_visible pg_collation_is_visible pg_opclass_is_visible";
+/// Of what the console has none, or does not know.
+const DEFINITIONS: &str = "pg_get_viewdef pg_get_partkeydef pg_get_triggerdef pg_get_ruledef pg_get_functiondef \
+    pg_get_function_result pg_get_function_arguments pg_get_function_identity_arguments pg_get_statisticsobjdef \
+    pg_get_statisticsobjdef_columns";
+const SIZES: &str = "pg_relation_size pg_table_size pg_indexes_size pg_total_relation_size";
+
+pub(super) const ENTRIES: &[Entry] = &[
+    ("version", ">text", Strict(version)),
+    ("current_user current_role session_user user", ">name", Strict(|call| ok(call.session.context.user()))),
+    ("pg_get_userbyid", "oid>name", Strict(|call| ok(call.session.context.user()))),
+    ("current_database current_catalog", ">name", Strict(|call| ok(call.session.context.database_name()))),
+    ("current_schema", ">name", Strict(|call| ok(call.session.catalog().path().get(1).cloned()))),
+    ("current_schemas", "bool>_name", Strict(schemas)),
+    ("pg_backend_pid", ">int4", Strict(|call| ok(i64::from(call.session.context.backend_pid())))),
+    ("current_setting", "text>text text,bool>text", Strict(setting)),
+    ("set_config", "text,text,bool>text", Volatile(set)),
+    ("pg_is_in_recovery", ">bool", Strict(|_| ok(false))),
+    ("pg_encoding_to_char", "int4>name", Strict(|call| ok(if call[0].int() == 6 { "UTF8" } else { "" }))),
+    ("pg_client_encoding getdatabaseencoding", ">name", Strict(|_| ok("UTF8"))),
+    ("pg_my_temp_schema", ">oid", Strict(|_| ok(0))),
+    ("pg_is_other_temp_schema pg_relation_is_publishable", "oid>bool", Strict(|_| ok(false))),
+    ("pg_typeof", "any>regtype", Lenient(|call| ok(i64::from(call.type_of(0).for_clients())))),
+    ("format_type", "oid,int4>text", Lenient(format_type)),
+    ("to_regclass", "text>regclass", Strict(|call| ok(call.session.catalog().number(REGCLASS, call[0].text()).ok()))),
+    ("to_regtype", "text>regtype", Strict(|call| ok(call.session.catalog().number(REGTYPE, call[0].text()).ok()))),
+    ("pg_table_is_visible", "oid>bool", Strict(|call| ok(call.session.catalog().is_visible(call[0].int())))),
+    (VISIBLE, "oid>bool", Strict(|_| ok(true))),
+    ("pg_get_expr", "pg_node_tree,oid>text pg_node_tree,oid,bool>text", Strict(|call| ok(call[0].clone()))),
+    ("pg_get_indexdef", "oid>text oid,int4,bool>text", Strict(index_definition)),
+    ("pg_get_constraintdef", "oid>text oid,bool>text", Strict(constraint_definition)),
+    (DEFINITIONS, "oid>text oid,bool>text", Strict(nothing)),
+    ("obj_description shobj_description", "oid>text oid,name>text", Strict(nothing)),
+    ("col_description", "oid,int4>text", Strict(nothing)),
+    ("pg_get_serial_sequence", "text,text>text", Strict(nothing)),
+    ("pg_tablespace_location", "oid>text", Strict(|_| ok(""))),
+    (SIZES, "regclass>int8", Strict(nothing)),
+    ("pg_database_size", "name>int8 oid>int8", Strict(nothing)),
+    ("pg_stat_get_numscans", "oid>int8", Strict(nothing)),
+    ("pg_size_pretty", "int8>text", Strict(pretty_size)),
+    ("has_table_privilege has_any_column_privilege", PRIVILEGES, Strict(|call| may(call, call.values.len() - 2))),
+    ("has_column_privilege", COLUMN_PRIVILEGES, Strict(|call| may(call, call.values.len() - 3))),
+    ("has_schema_privilege has_database_privilege pg_has_role", PRIVILEGES, Strict(|_| ok(true))),
+    ("parse_ident", "text>_text", Strict(identifiers)),
+    ("pg_get_keywords", ">word:text,catcode:char", Set(key_words)),
+    ("gen_random_uuid", ">uuid", Volatile(random_uuid)),
+];
+
+pub(super) fn random_bits() -> u128 {
+    thread_local!(static GENERATOR: RefCell<rand::rngs::StdRng> = RefCell::new(SeedableRng::from_os_rng()));
+    GENERATOR.with_borrow_mut(|generator| generator.random())
+}
+
+fn random_uuid(_: &Call<'_>) -> Result<Value> {
+    // Version 4, variant 1.
+    ok(parse_uuid(&format!("{:032x}", random_bits() & !(0xf << 76 | 3 << 62) | 4 << 76 | 2 << 62)))
+}
+
+fn nothing(_: &Call<'_>) -> Result<Value> {
+    Ok(Value::Null)
+}
+
+fn version(call: &Call<'_>) -> Result<Value> {
+    let setting = call.session.context.setting("server_version").unwrap_or_default();
+    let number = setting.split(' ').next().unwrap_or_default();
+    ok(format!("PostgreSQL {number} (untorn {})", env!("CARGO_PKG_VERSION")))
+}
+
+fn schemas(call: &Call<'_>) -> Result<Value> {
+    let path = call.session.catalog().path().into_iter().skip(usize::from(!call[0].is_true()));
+    ok(Array::of(NAME, path.map(Value::from).collect()))
+}
+
+fn setting(call: &Call<'_>) -> Result<Value> {
+    match call.session.context.setting(call[0].text()) {
+        None if !call[1].is_true() => {
+            fail("42704", format!("unrecognized configuration parameter \"{}\"", call[0].text()))
+        }
+        value => ok(value),
+    }
+}
+
+fn set(call: &Call<'_>) -> Result<Value> {
+    call.session.context.set(call[0].text(), call[1].text(), call[2].is_true())?;
+    setting(call)
+}
+
+fn format_type(call: &Call<'_>) -> Result<Value> {
+    let modifier = if call[1].is_null() { -1 } else { call[1].int() as i32 };
+    ok((!call[0].is_null()).then(|| call.session.catalog().type_name(call[0].int(), modifier)))
+}
+
+fn key_names(table: &Relation) -> Vec<String> {
+    table.key().map(|(_, column)| quoted(&column.name)).collect()
+}
+
+fn index_definition(call: &Call<'_>) -> Result<Value> {
+    let catalog = call.session.catalog();
+    let Some(table) = catalog.keyed().find(|table| table.index_oid() == call[0].int()) else { return nothing(call) };
+    ok(match usize::try_from(call[1].int() - 1) {
+        Ok(index) => key_names(table).get(index).cloned().unwrap_or_default(),
+        Err(_) if call[2].is_true() => table.index_definition(&catalog.name(REGCLASS, table.oid)),
+        Err(_) => table.index_definition(&table.full_name()),
+    })
+}
+
+fn constraint_definition(call: &Call<'_>) -> Result<Value> {
+    let table = call.session.catalog().keyed().find(|table| table.constraint_oid() == call[0].int());
+    ok(table.map(|table| format!("PRIMARY KEY ({})", key_names(table).join(", "))))
+}
+
+fn pretty_size(call: &Call<'_>) -> Result<Value> {
+    let mut halves = i128::from(call[0].int()) * 2;
+    for unit in ["bytes", "kB", "MB", "GB", "TB"] {
+        if halves.abs() < 20 * 1_024 - 1 {
+            return ok(format!("{} {unit}", (halves + halves.signum()) / 2));
+        }
+        halves /= 1_024;
+    }
+    ok(format!("{} PB", (halves + halves.signum()) / 2))
+}
+
+/// Only tables of one's own take writes.
+fn may(call: &Call<'_>, table_at: usize) -> Result<Value> {
+    let catalog = call.session.catalog();
+    let oid =
+        if let Value::Text(name) = &call[table_at] { catalog.number(REGCLASS, name)? } else { call[table_at].int() };
+    let reads = call[call.values.len() - 1].text().to_ascii_lowercase().contains("select");
+    ok(catalog.relation(oid).map(|relation| match &relation.origin {
+        Origin::Table(table) => call.session.context.may_read().is_ok() && (reads || table.is_local),
+        _ => reads,
+    }))
+}
+
+fn identifiers(call: &Call<'_>) -> Result<Value> {
+    let invalid = |_| SqlError::new("22023", format!("string is not a valid identifier: \"{}\"", call[0].text()));
+    ok(Array::of(TEXT, parse_name(call[0].text()).map_err(invalid)?.parts.into_iter().map(Value::from).collect()))
+}
+
+fn key_words(_: &Call<'_>) -> Result<Rows> {
+    let words = RESERVED.into_iter().map(|word| (word, "R")).chain(SPECIAL.into_iter().map(|word| (word, "C")));
+    Ok(Box::new(words.map(|(word, category)| Ok(vec![word.into(), category.into()]))))
+}

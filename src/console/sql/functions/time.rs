@@ -1,0 +1,257 @@
+//! Dates, times and intervals. The session's zone is UTC, so a `timestamp` and a `timestamptz` hold the same number.
+
+use super::Body::{Refused, Set, Strict, Volatile};
+use super::{Call, Entry, Rows, ok};
+use crate::console::error::Result;
+use crate::console::sql::errors::{division_by_zero, fail, refuse};
+use crate::console::sql::types::calendar::{self, DAY, HOUR, MINUTE, SECOND, UNIX_EPOCH, is_infinite, overflow};
+use crate::console::sql::types::cast::cast;
+use crate::console::sql::types::interval::{Interval, micros_of, unit};
+use crate::console::sql::types::numeric::Numeric;
+use crate::console::sql::types::{DATE, FLOAT8, NUMERIC, TIME, TIMESTAMP, TIMESTAMPTZ, Type, Value};
+
+const MOVED: &str =
+    "timestamp,interval>timestamp timestamptz,interval>timestamptz date,interval>timestamp time,interval>time";
+const MOVED_TURNED: &str =
+    "interval,timestamp>timestamp interval,timestamptz>timestamptz interval,date>timestamp interval,time>time";
+const BETWEEN: &str = "timestamp,timestamp>interval timestamptz,timestamptz>interval";
+const EXTRACTED: &str =
+    "text,date>numeric text,time>numeric text,timestamp>numeric text,timestamptz>numeric text,interval>numeric";
+const PARTS: &str = "text,time>float8 text,timestamp>float8 text,timestamptz>float8 text,interval>float8";
+const BINS: &str = "interval,timestamp,timestamp>timestamp interval,timestamptz,timestamptz>timestamptz";
+const SERIES: &str = "timestamp,timestamp,interval>timestamp timestamptz,timestamptz,interval>timestamptz";
+
+pub(super) const ENTRIES: &[Entry] = &[
+    ("+", "date,int4>date", Strict(|call| days_later(call[0].int(), call[1].int()))),
+    ("+", "int4,date>date", Strict(|call| days_later(call[1].int(), call[0].int()))),
+    ("-", "date,int4>date", Strict(|call| days_later(call[0].int(), -call[1].int()))),
+    ("-", "date,date>int4", Strict(|call| ok(difference(call)?))),
+    ("+", "date,time>timestamp", Strict(|call| moved(call, 0, Interval::new(0, 0, call[1].int().into())?))),
+    ("+", MOVED, Strict(|call| moved(call, 0, call[1].interval()))),
+    ("+", MOVED_TURNED, Strict(|call| moved(call, 1, call[0].interval()))),
+    ("-", MOVED, Strict(|call| moved(call, 0, call[1].interval().negated()?))),
+    ("-", BETWEEN, Strict(|call| difference(call).and_then(in_days))),
+    ("-", "time,time>interval", Strict(|call| ok(Interval::new(0, 0, difference(call)?.into())?))),
+    ("+", "interval,interval>interval", Strict(|call| ok(call[0].interval().plus(call[1].interval())?))),
+    ("-", "interval,interval>interval", Strict(|call| ok(call[0].interval().plus(call[1].interval().negated()?)?))),
+    ("-", "interval>interval", Strict(|call| ok(call[0].interval().negated()?))),
+    ("*", "interval,float8>interval", Strict(|call| ok(call[0].interval().scaled(|it| it * call[1].float())?))),
+    ("*", "float8,interval>interval", Strict(|call| ok(call[1].interval().scaled(|it| it * call[0].float())?))),
+    ("/", "interval,float8>interval", Strict(divide)),
+    ("now current_timestamp transaction_timestamp", ">timestamptz", Strict(|call| ok(now(call)))),
+    ("localtimestamp", ">timestamp", Strict(|call| ok(now(call)))),
+    ("current_date", ">date", Strict(|call| ok(now(call).div_euclid(DAY)))),
+    ("localtime", ">time", Strict(|call| ok(now(call).rem_euclid(DAY)))),
+    ("statement_timestamp", ">timestamptz", Strict(|call| ok(since_2000(call.session.began_micros)))),
+    ("clock_timestamp", ">timestamptz", Volatile(|_| ok(since_2000(micros_since_1970())))),
+    ("extract", EXTRACTED, Strict(extract)),
+    ("date_part", PARTS, Strict(|call| cast(&extract(call)?, NUMERIC, FLOAT8))),
+    ("date_part", "text,date>float8", Strict(date_part)),
+    ("date_trunc", "text,timestamp>timestamp text,timestamptz>timestamptz", Strict(truncate)),
+    ("date_trunc", "text,interval>interval", Refused),
+    ("date_bin", BINS, Strict(bin)),
+    ("timezone", "text,timestamp>timestamptz text,timestamptz>timestamp", Strict(at_zone)),
+    ("to_timestamp", "float8>timestamptz", Strict(from_epoch)),
+    ("make_date", "int4,int4,int4>date", Strict(make_date)),
+    ("isfinite", "date>bool timestamp>bool timestamptz>bool", Strict(|call| ok(!is_infinite(call[0].int())))),
+    ("age", BETWEEN, Strict(age)),
+    ("generate_series", SERIES, Set(series)),
+];
+
+pub(super) fn micros_since_1970() -> u64 {
+    std::time::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64)
+}
+
+fn since_2000(micros: u64) -> i64 {
+    micros as i64 + UNIX_EPOCH * DAY
+}
+
+fn now(call: &Call<'_>) -> i64 {
+    since_2000(call.session.context.began_micros())
+}
+
+fn days_later(date: i64, days: i64) -> Result<Value> {
+    ok(if is_infinite(date) { date } else { calendar::checked_date(date + days)? })
+}
+
+fn difference(call: &Call<'_>) -> Result<i64> {
+    if is_infinite(call[0].int()) || is_infinite(call[1].int()) {
+        return fail("22008", "cannot subtract infinite dates or timestamps");
+    }
+    call[0].int().checked_sub(call[1].int()).ok_or_else(|| overflow("interval"))
+}
+
+fn in_days(micros: i64) -> Result<Value> {
+    ok(Interval::new(0, (micros / DAY).into(), (micros % DAY).into())?)
+}
+
+fn moved(call: &Call<'_>, index: usize, interval: Interval) -> Result<Value> {
+    match call.type_of(index) {
+        TIME => ok((call[index].int() + interval.micros % DAY).rem_euclid(DAY)),
+        ty => ok(interval.after(cast(&call[index], ty, TIMESTAMP)?.int())?),
+    }
+}
+
+fn divide(call: &Call<'_>) -> Result<Value> {
+    let divisor = call[1].float();
+    if divisor == 0.0 { division_by_zero() } else { ok(call[0].interval().scaled(|part| part / divisor)?) }
+}
+
+fn extract(call: &Call<'_>) -> Result<Value> {
+    field(&unit(call[0].text()), call.type_of(1), &call[1])
+}
+
+fn date_part(call: &Call<'_>) -> Result<Value> {
+    cast(&field(&unit(call[0].text()), TIMESTAMP, &cast(&call[1], DATE, TIMESTAMP)?)?, NUMERIC, FLOAT8)
+}
+
+fn field(unit: &str, ty: Type, value: &Value) -> Result<Value> {
+    let moment = value.int();
+    if is_infinite(moment) {
+        field(unit, ty, &Value::Int(0))?;
+        let grows = matches!(unit, "epoch" | "year" | "isoyear" | "decade" | "century" | "millennium");
+        return ok(grows.then_some(if moment > 0 { Numeric::Infinity } else { Numeric::NegativeInfinity }));
+    }
+    let number = match (value, ty, unit) {
+        (Value::Interval(interval), _, _) => interval_field(unit, *interval),
+        (_, DATE, "epoch") => Some(Numeric::whole((moment - UNIX_EPOCH) * 86_400)),
+        (_, DATE, _) => date_field(unit, moment).map(Numeric::whole),
+        (_, TIME, "epoch") => Some(Numeric::scaled(moment.into(), 6)),
+        (_, TIME, _) => clock_field(unit, moment),
+        (_, _, "epoch") => Some(Numeric::scaled(i128::from(moment) - i128::from(UNIX_EPOCH * DAY), 6)),
+        (_, TIMESTAMPTZ, "timezone" | "timezone_hour" | "timezone_minute") => Some(Numeric::whole(0)),
+        _ => clock_field(unit, moment.rem_euclid(DAY)).or(date_field(unit, moment.div_euclid(DAY)).map(Numeric::whole)),
+    };
+    number.map_or_else(|| refuse(format_args!("the unit \"{unit}\" for type {ty}")), ok)
+}
+
+fn clock_field(unit: &str, micros: i64) -> Option<Numeric> {
+    let (digits, scale) = match unit {
+        "hour" => (micros / HOUR, 0),
+        "minute" => (micros % HOUR / MINUTE, 0),
+        "second" => (micros % MINUTE, 6),
+        "millisecond" => (micros % MINUTE, 3),
+        "microsecond" => (micros % MINUTE, 0),
+        _ => return None,
+    };
+    Some(Numeric::scaled(digits.into(), scale))
+}
+
+fn date_field(unit: &str, days: i64) -> Option<i64> {
+    let (year, month, day) = calendar::civil(days);
+    // A week belongs to the year of its Thursday.
+    let thursday = days - calendar::weekday(days) + 3;
+    let iso_year = calendar::civil(thursday).0;
+    let without_zero = |number: i64| if number > 0 { number } else { number - 1 };
+    Some(match unit {
+        "day" => day,
+        "month" => month,
+        "quarter" => (month + 2) / 3,
+        "year" => without_zero(year),
+        "decade" => year.div_euclid(10),
+        "century" => without_zero((year + 99).div_euclid(100)),
+        "millennium" => without_zero((year + 999).div_euclid(1_000)),
+        "dow" => (calendar::weekday(days) + 1) % 7,
+        "isodow" => calendar::weekday(days) + 1,
+        "doy" => days - calendar::days(year, 1, 1) + 1,
+        "week" => (thursday - calendar::days(iso_year, 1, 1)) / 7 + 1,
+        "isoyear" => without_zero(iso_year),
+        _ => return None,
+    })
+}
+
+fn interval_field(unit: &str, interval: Interval) -> Option<Numeric> {
+    match unit {
+        "year" => Some(Numeric::whole(interval.months / 12)),
+        "month" => Some(Numeric::whole(interval.months % 12)),
+        "day" => Some(Numeric::whole(interval.days)),
+        // Here a year has 365.25 days, not twelve times 30.
+        "epoch" => {
+            Some(Numeric::scaled(interval.length() + i128::from(interval.months / 12) * i128::from(126 * HOUR), 6))
+        }
+        _ => clock_field(unit, interval.micros),
+    }
+}
+
+fn truncate(call: &Call<'_>) -> Result<Value> {
+    let (unit, moment) = (unit(call[0].text()), call[1].int());
+    if is_infinite(moment) {
+        return ok(moment);
+    }
+    let days = moment.div_euclid(DAY);
+    let (year, month, _) = calendar::civil(days);
+    let first = match (unit.as_str(), micros_of(&unit)) {
+        (_, Some(step)) => return ok(moment - moment.rem_euclid(step)),
+        ("day", _) => days,
+        ("week", _) => days - calendar::weekday(days),
+        ("month", _) => calendar::days(year, month, 1),
+        ("quarter", _) => calendar::days(year, month - (month - 1) % 3, 1),
+        ("year", _) => calendar::days(year, 1, 1),
+        ("decade", _) => calendar::days(year - year.rem_euclid(10), 1, 1),
+        ("century", _) => calendar::days(year - (year - 1).rem_euclid(100), 1, 1),
+        ("millennium", _) => calendar::days(year - (year - 1).rem_euclid(1_000), 1, 1),
+        _ => return fail("22023", format!("unit \"{unit}\" not recognized for type {}", call.ty)),
+    };
+    ok(calendar::timestamp(first, 0)?)
+}
+
+fn bin(call: &Call<'_>) -> Result<Value> {
+    let (stride, moment, origin) = (call[0].interval(), call[1].int(), call[2].int());
+    if is_infinite(moment) {
+        return ok(moment);
+    }
+    if stride.months != 0 {
+        return fail("0A000", "timestamps cannot be binned into intervals containing months or years");
+    }
+    if stride.length() <= 0 || is_infinite(origin) {
+        return fail("22008", "the stride must be greater than zero, and the origin finite");
+    }
+    let start = i128::from(moment) - (i128::from(moment) - i128::from(origin)).rem_euclid(stride.length());
+    ok(calendar::timestamp(0, start.try_into().map_err(|_| overflow("timestamp"))?)?)
+}
+
+fn at_zone(call: &Call<'_>) -> Result<Value> {
+    match call[0].text().to_ascii_lowercase().as_str() {
+        "utc" | "gmt" | "etc/utc" | "z" | "zulu" => ok(call[1].clone()),
+        _ => refuse("time zones but UTC"),
+    }
+}
+
+fn from_epoch(call: &Call<'_>) -> Result<Value> {
+    let micros = ((call[0].float() + (UNIX_EPOCH * 86_400) as f64) * SECOND as f64).round_ties_even();
+    if micros.is_nan() {
+        return fail("22008", "timestamp cannot be NaN");
+    }
+    ok(if call[0].float().is_infinite() { micros as i64 } else { calendar::timestamp(0, micros as i64)? })
+}
+
+fn make_date(call: &Call<'_>) -> Result<Value> {
+    let (year, era) = (call[0].int().abs(), if call[0].int() < 0 { " BC" } else { "" });
+    let text = format!("{year:04}-{:02}-{:02}{era}", call[1].int(), call[2].int());
+    ok(calendar::parse(DATE, &text).map_err(|_| overflow("date field value"))?)
+}
+
+/// Field by field, borrowing from the earlier one's month.
+fn age(call: &Call<'_>) -> Result<Value> {
+    let sign = difference(call)?.signum();
+    let (early, late) = (call[0].int().min(call[1].int()), call[0].int().max(call[1].int()));
+    let (from, to) = (calendar::civil(early.div_euclid(DAY)), calendar::civil(late.div_euclid(DAY)));
+    let micros = late.rem_euclid(DAY) - early.rem_euclid(DAY);
+    let (mut months, mut days) = ((to.0 - from.0) * 12 + to.1 - from.1, to.2 - from.2 + micros.div_euclid(DAY));
+    while days < 0 {
+        (months, days) = (months - 1, days + calendar::days_in_month(from.0, from.1));
+    }
+    ok(Interval::new((months * sign).into(), (days * sign).into(), (micros.rem_euclid(DAY) * sign).into())?)
+}
+
+fn series(call: &Call<'_>) -> Result<Rows> {
+    let (end, step) = (call[1].int(), call[2].interval());
+    if step.length() == 0 {
+        return super::arithmetic::zero_step();
+    }
+    let moments = std::iter::successors(Some(Ok(call[0].int())), move |it: &Result<i64>| {
+        it.as_ref().ok().map(|moment| step.after(*moment))
+    });
+    let moments = moments.take_while(move |it| !it.as_ref().is_ok_and(|it| it.cmp(&end) == step.length().cmp(&0)));
+    Ok(Box::new(moments.map(|moment| Ok(vec![moment?.into()]))))
+}

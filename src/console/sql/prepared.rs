@@ -1,0 +1,173 @@
+//! Runs a query or a write, and hands its rows to the session.
+
+use super::SqlEngine;
+use super::compiled::{Compiled, Outcome, Point};
+use super::errors::{fail, internal};
+use super::expr::{Expr, Op};
+use super::functions::Session;
+use super::run::{self, Env};
+use super::types::text_form::{parse, utf8};
+use super::types::{Type, Value};
+use super::worker::{Worker, ended_early};
+use crate::console::database::{Transaction, Values};
+use crate::console::engine::{Access, Answer, Context, Description, Prepared};
+use crate::console::error::{Result, SqlError};
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::StreamExt;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use tokio::sync::mpsc;
+
+pub struct Statement {
+    engine: SqlEngine,
+    text: String,
+    description: Description,
+    compiled: Mutex<Arc<Compiled>>,
+}
+
+/// All that a statement's thread needs.
+struct Run {
+    engine: SqlEngine,
+    compiled: Arc<Compiled>,
+    parameters: Vec<Value>,
+    context: Arc<dyn Context>,
+    transaction: Option<Arc<dyn Transaction>>,
+}
+
+fn answer(rows: Vec<Values>, tag: Option<String>) -> Answer {
+    Answer { rows: futures::stream::iter((!rows.is_empty()).then_some(Ok(rows))).boxed(), tag, notices: Vec::new() }
+}
+
+impl Statement {
+    pub fn new(engine: SqlEngine, text: &str, compiled: Arc<Compiled>) -> Self {
+        Self {
+            engine,
+            text: text.to_owned(),
+            description: compiled.description.clone(),
+            compiled: Mutex::new(compiled),
+        }
+    }
+
+    /// Tables come, go and change between two runs.
+    async fn current(&self, context: &Arc<dyn Context>) -> Result<Arc<Compiled>> {
+        let compiled = self.compiled.lock().clone();
+        if compiled.is_current(&**context) {
+            return Ok(compiled);
+        }
+        match self.engine.compile(&self.text, &self.description.parameters, context).await? {
+            Outcome::Planned(compiled) if compiled.description == self.description => {
+                *self.compiled.lock() = compiled.clone();
+                Ok(compiled)
+            }
+            // JDBC knows these words, and prepares again.
+            _ => fail("0A000", "cached plan must not change result type"),
+        }
+    }
+
+    fn parameters(&self, texts: &[Option<Bytes>]) -> Result<Vec<Value>> {
+        let types = &self.description.parameters;
+        if texts.len() < types.len() {
+            return fail("42P02", format!("there is no parameter ${}", types.len()));
+        }
+        let value = |(ty, text): (&u32, &Option<Bytes>)| match text {
+            Some(text) if text.contains(&0) => fail("22021", "invalid byte sequence for encoding \"UTF8\": 0x00"),
+            Some(text) => parse(Type(*ty), utf8(text)?),
+            None => Ok(Value::Null),
+        };
+        types.iter().zip(texts).map(value).collect()
+    }
+}
+
+#[async_trait]
+impl Prepared for Statement {
+    fn description(&self) -> &Description {
+        &self.description
+    }
+
+    async fn execute(&self, parameters: &[Option<Bytes>], context: &Arc<dyn Context>) -> Result<Answer> {
+        let (compiled, parameters) = (self.current(context).await?, self.parameters(parameters)?);
+        if compiled.reads_tables() {
+            context.may_read()?;
+        }
+        let transaction = (self.description.access != Access::Constant).then(|| context.transaction()).transpose()?;
+        if let (Some(point), Some(transaction)) = (&compiled.point, &transaction) {
+            return look_up(point, &parameters, &**transaction).await;
+        }
+        let run = Run { engine: self.engine.clone(), compiled, parameters, context: context.clone(), transaction };
+        if run.compiled.change.is_none() {
+            return run.query().await;
+        }
+        let (tag, rows) = self.engine.workers.run(move |worker| run.write(worker)).await?;
+        Ok(answer(rows, Some(tag)))
+    }
+}
+
+async fn look_up(point: &Point, parameters: &[Value], transaction: &dyn Transaction) -> Result<Answer> {
+    let value = |expr: &Expr| match &expr.op {
+        Op::Parameter(index) => parameters[*index].clone(),
+        Op::Constant(value) => value.clone(),
+        _ => Value::Null,
+    };
+    let row = match run::key_of(&point.table, &point.columns, &point.key.iter().map(value).collect::<Vec<_>>()) {
+        Some(key) => transaction.get(&point.table, &key).await?,
+        None => None,
+    };
+    let picked = row.iter().map(|(_, row)| point.picked.iter().map(|at| row.get(*at).cloned().flatten()).collect());
+    Ok(answer(picked.collect(), None))
+}
+
+impl Run {
+    fn begin(self, worker: Arc<Worker>) -> Result<(Env, Arc<Compiled>)> {
+        let env = Env::new(Session::new(self.context.clone(), worker.clone()), self.parameters, self.engine.memory);
+        let transaction = match &self.compiled.as_of {
+            Some(time) if self.compiled.reads_tables() => {
+                let at = env
+                    .value(time)?
+                    .text()
+                    .parse()
+                    .map_err(|how| SqlError::new("22007", "AS OF names no time").with_hint(how))?;
+                Some(worker.ask(async { self.context.database()?.begin(at) })?)
+            }
+            _ => self.transaction,
+        };
+        if let Some(transaction) = transaction {
+            env.execution.transaction.get_or_init(|| transaction);
+        }
+        Ok((env, self.compiled))
+    }
+
+    fn write(self, worker: Arc<Worker>) -> Result<(String, Vec<Values>)> {
+        let (env, compiled) = self.begin(worker)?;
+        let change = compiled.change.as_ref().ok_or_else(|| internal("a query is run as a write"))?;
+        run::write(&env, &compiled.plan, change, &compiled.outputs)
+    }
+
+    /// Waits for the first rows, so that most errors come before anything is answered.
+    async fn query(self) -> Result<Answer> {
+        // `None` ends the rows: a thread that dies must not look like one that is done.
+        let (sender, mut batches) = mpsc::channel::<Result<Option<Vec<Values>>>>(1);
+        let leash = self.engine.workers.clone().start(move |worker| {
+            let end = self.send_rows(worker, &|rows| sender.blocking_send(Ok(Some(rows))).is_ok());
+            _ = sender.blocking_send(end.map(|()| None));
+        })?;
+        let Some(first) = batches.recv().await.ok_or_else(ended_early)?? else { return Ok(answer(Vec::new(), None)) };
+        let rest = futures::stream::try_unfold((batches, leash), async |(mut batches, leash)| {
+            Ok(batches.recv().await.ok_or_else(ended_early)??.map(|rows| (rows, (batches, leash))))
+        });
+        Ok(Answer { rows: futures::stream::iter([Ok(first)]).chain(rest).boxed(), tag: None, notices: Vec::new() })
+    }
+
+    fn send_rows(self, worker: Arc<Worker>, send: &dyn Fn(Vec<Values>) -> bool) -> Result {
+        let (env, compiled) = self.begin(worker)?;
+        let columns: Vec<_> = compiled.outputs.iter().filter_map(Expr::column).collect();
+        for chunk in env.run(&compiled.plan)? {
+            for piece in chunk?.pieces(crate::limits::SQL_CHUNK_ROWS) {
+                if !send(piece.print(&columns)?) {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
+}

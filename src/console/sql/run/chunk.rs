@@ -1,0 +1,189 @@
+//! Some rows, as columns of Arrow's.
+
+use super::memory::Budget;
+use crate::console::database::Values;
+use crate::console::error::Result;
+use crate::console::sql::errors::internal;
+use crate::console::sql::expr::Column;
+use crate::console::sql::types::text_form::{print, read};
+use crate::console::sql::types::{Storage, Type, Value};
+use crate::limits::{SQL_CHUNK_BYTES, SQL_CHUNK_ROWS};
+use bytes::Bytes;
+use datafusion::arrow::array::{
+    Array, ArrayRef, AsArray, BooleanBuilder, Float64Builder, Int64Builder, LargeStringBuilder, UInt32Array,
+};
+use datafusion::arrow::compute;
+use datafusion::arrow::datatypes::{DataType, Float64Type, Int64Type};
+use std::sync::Arc;
+
+#[derive(Clone, Default)]
+pub struct Chunk {
+    pub rows: usize,
+    pub columns: Vec<(Column, ArrayRef)>,
+}
+
+pub fn data_type(ty: Type) -> DataType {
+    match ty.storage() {
+        Storage::Bool => DataType::Boolean,
+        Storage::Int => DataType::Int64,
+        Storage::Float => DataType::Float64,
+        Storage::Text => DataType::LargeUtf8,
+    }
+}
+
+pub fn value_at(ty: Type, array: &dyn Array, row: usize) -> Result<Value> {
+    Ok(match ty.storage() {
+        _ if array.is_null(row) => Value::Null,
+        Storage::Int => Value::Int(array.as_primitive::<Int64Type>().value(row)),
+        Storage::Float => Value::Float(array.as_primitive::<Float64Type>().value(row)),
+        Storage::Bool => Value::Bool(array.as_boolean().value(row)),
+        Storage::Text => read(ty, array.as_string::<i64>().value(row))?,
+    })
+}
+
+/// A column of these values. Texts are what can be large, so they are accounted for as they come.
+pub fn build(
+    ty: Type,
+    rows: usize,
+    budget: &mut Budget,
+    value: &mut dyn FnMut(usize) -> Result<Value>,
+) -> Result<ArrayRef> {
+    let mut values = (0..rows).map(|row| value(row).map(|value| (!value.is_null()).then_some(value)));
+    Ok(match ty.storage() {
+        Storage::Bool => {
+            let mut column = BooleanBuilder::with_capacity(rows);
+            values.try_for_each(|value| value.map(|value| column.append_option(value.map(|it| it.is_true()))))?;
+            Arc::new(column.finish())
+        }
+        Storage::Int => {
+            let mut column = Int64Builder::with_capacity(rows);
+            values.try_for_each(|value| value.map(|value| column.append_option(value.map(|it| it.int()))))?;
+            Arc::new(column.finish())
+        }
+        Storage::Float => {
+            let mut column = Float64Builder::with_capacity(rows);
+            values.try_for_each(|value| value.map(|value| column.append_option(value.map(|it| it.float()))))?;
+            Arc::new(column.finish())
+        }
+        Storage::Text => {
+            let mut column = LargeStringBuilder::with_capacity(rows, 0);
+            for value in values {
+                let value = value?;
+                let text = value.as_ref().map(|value| print(ty, value));
+                budget.add(text.as_ref().map_or(0, |text| text.len()))?;
+                column.append_option(text);
+            }
+            Arc::new(column.finish())
+        }
+    })
+}
+
+impl Chunk {
+    pub fn find(&self, id: u32) -> Option<&(Column, ArrayRef)> {
+        self.columns.iter().find(|(column, _)| column.id == id)
+    }
+
+    fn needed(&self, id: u32) -> Result<&(Column, ArrayRef)> {
+        self.find(id).ok_or_else(|| internal("an operator lacks a column"))
+    }
+
+    /// With more columns; `value` gets this chunk, the number of the new column, and the row.
+    pub fn with(
+        mut self,
+        columns: &[Column],
+        budget: &mut Budget,
+        value: &mut dyn FnMut(&Self, usize, usize) -> Result<Value>,
+    ) -> Result<Self> {
+        for (index, column) in columns.iter().enumerate() {
+            let array = build(column.ty, self.rows, budget, &mut |row| value(&self, index, row))?;
+            self.columns.push((*column, array));
+        }
+        Ok(self)
+    }
+
+    pub fn keep(&self, columns: &[Column]) -> Result<Self> {
+        Ok(Self {
+            rows: self.rows,
+            columns: columns.iter().map(|it| self.needed(it.id).cloned()).collect::<Result<_>>()?,
+        })
+    }
+
+    pub fn take(&self, rows: Vec<u32>) -> Result<Self> {
+        let rows = UInt32Array::from(rows);
+        let columns = self
+            .columns
+            .iter()
+            .map(|(column, array)| Ok((*column, compute::take(array, &rows, None).map_err(internal)?)));
+        Ok(Self { rows: rows.len(), columns: columns.collect::<Result<_>>()? })
+    }
+
+    pub fn slice(&self, start: usize, rows: usize) -> Self {
+        Self { rows, columns: self.columns.iter().map(|(column, array)| (*column, array.slice(start, rows))).collect() }
+    }
+
+    pub fn pieces(self, rows: usize) -> impl Iterator<Item = Self> + Send {
+        (0..self.rows).step_by(rows).map(move |start| self.slice(start, rows.min(self.rows - start)))
+    }
+
+    /// Of chunks with the same columns.
+    pub fn concat(chunks: &[Self]) -> Result<Self> {
+        let columns =
+            chunks.iter().take(1).flat_map(|first| first.columns.iter().enumerate()).map(|(index, (column, _))| {
+                let arrays: Vec<_> = chunks.iter().map(|chunk| &*chunk.columns[index].1).collect();
+                Ok((*column, compute::concat(&arrays).map_err(internal)?))
+            });
+        Ok(Self { rows: chunks.iter().map(|chunk| chunk.rows).sum(), columns: columns.collect::<Result<_>>()? })
+    }
+
+    fn offsets(&self) -> impl Iterator<Item = &[i64]> {
+        self.columns.iter().filter_map(|(_, array)| array.as_string_opt::<i64>()).map(|texts| texts.value_offsets())
+    }
+
+    pub fn bytes(&self) -> usize {
+        let texts: i64 = self.offsets().map(|offsets| offsets[offsets.len() - 1] - offsets[0]).sum();
+        texts as usize + (self.rows * 8 + 256) * self.columns.len() + size_of::<Self>()
+    }
+
+    /// The most bytes that one of its rows can have.
+    pub fn width(&self) -> usize {
+        let longest = |offsets: &[i64]| offsets.windows(2).map(|ends| ends[1] - ends[0]).max().unwrap_or(0) as usize;
+        self.offsets().map(longest).sum::<usize>() + 8 * self.columns.len()
+    }
+
+    /// How often one of its rows may be repeated in a chunk.
+    pub fn repeats(&self) -> usize {
+        (SQL_CHUNK_BYTES / self.width().max(1)).clamp(1, SQL_CHUNK_ROWS)
+    }
+
+    /// These columns as a client gets them.
+    pub fn print(&self, columns: &[Column]) -> Result<Vec<Values>> {
+        let mut rows: Vec<_> = (0..self.rows).map(|_| Values::with_capacity(columns.len())).collect();
+        for column in columns {
+            let array = &self.needed(column.id)?.1;
+            let texts = array
+                .as_string_opt::<i64>()
+                .map(|texts| (texts.value_offsets(), Bytes::from_owner(Shared(texts.values().clone()))));
+            for (index, row) in rows.iter_mut().enumerate() {
+                row.push(match &texts {
+                    _ if array.is_null(index) => None,
+                    Some((offsets, bytes)) => Some(bytes.slice(offsets[index] as usize..offsets[index + 1] as usize)),
+                    None => printed(column.ty, &value_at(column.ty, array, index)?),
+                });
+            }
+        }
+        Ok(rows)
+    }
+}
+
+/// Lets a client's values point into a column.
+struct Shared(datafusion::arrow::buffer::Buffer);
+
+impl AsRef<[u8]> for Shared {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+pub fn printed(ty: Type, value: &Value) -> Option<Bytes> {
+    (!value.is_null()).then(|| print(ty, value).into_owned().into())
+}

@@ -1,0 +1,92 @@
+//! Functions that answer with rows.
+
+use super::evaluate::Row;
+use super::{Chunk, Chunks, Env};
+use crate::console::error::Result;
+use crate::console::sql::expr::Column;
+use crate::console::sql::functions::{Body, Call, Rows};
+use crate::console::sql::plan::SetCall;
+use crate::console::sql::types::Value;
+
+struct Expansion {
+    env: Env,
+    input: Chunks,
+    calls: Vec<SetCall>,
+    /// Those of the calls, then the rows' numbers if they are wanted.
+    columns: Vec<Column>,
+    chunk: Chunk,
+    repeats: usize,
+    /// Of the chunk: the row behind the one that the calls run for.
+    next_row: usize,
+    running: Vec<Rows>,
+    number: i64,
+}
+
+pub fn expand(env: &Env, input: Chunks, calls: &[SetCall], number: Option<Column>) -> Chunks {
+    let mut expansion = Expansion {
+        env: env.clone(),
+        input,
+        calls: calls.to_vec(),
+        columns: calls.iter().flat_map(|call| call.columns.iter().copied()).chain(number).collect(),
+        chunk: Chunk::default(),
+        repeats: 1,
+        next_row: 0,
+        running: Vec::new(),
+        number: 0,
+    };
+    Box::new(std::iter::from_fn(move || expansion.next().transpose()))
+}
+
+fn start(env: &Env, row: Row<'_>, call: &SetCall) -> Result<Rows> {
+    let ty = call.columns[0].ty;
+    let Body::Set(run) = call.overload.body else {
+        return Ok(Box::new(std::iter::once(row.call(call.overload, &call.args, ty).map(|value| vec![value]))));
+    };
+    match row.values(&call.args)? {
+        values if values.iter().any(Value::is_null) => Ok(Box::new(std::iter::empty())),
+        values => run(&Call { values: &values, args: &call.args, ty, session: &env.execution.session }),
+    }
+}
+
+impl Expansion {
+    fn next(&mut self) -> Result<Option<Chunk>> {
+        if self.running.is_empty() && self.next_row == self.chunk.rows {
+            let Some(chunk) = self.input.next().transpose()? else { return Ok(None) };
+            (self.repeats, self.next_row, self.chunk) = (chunk.repeats(), 0, chunk);
+        }
+        let (mut sources, mut values, mut budget) = (Vec::new(), Vec::new(), self.env.budget());
+        while sources.len() < self.repeats {
+            let before = values.len();
+            if self.advance(&mut values)? {
+                budget.add(values[before..].iter().map(Value::bytes).sum())?;
+                sources.push(self.next_row as u32 - 1);
+            } else if self.next_row < self.chunk.rows {
+                let row = Row::new(&self.env, &self.chunk, self.next_row);
+                self.running = self.calls.iter().map(|call| start(&self.env, row, call)).collect::<Result<_>>()?;
+                (self.next_row, self.number) = (self.next_row + 1, 0);
+            } else {
+                break;
+            }
+        }
+        let width = values.len() / sources.len().max(1);
+        let mut value = |_: &Chunk, column: usize, row: usize| Ok(std::mem::take(&mut values[row * width + column]));
+        self.chunk.take(sources)?.with(&self.columns, &mut budget, &mut value).map(Some)
+    }
+
+    /// Adds the next row of each call, NULL for those that have ended, and its number; unless all have ended.
+    fn advance(&mut self, values: &mut Vec<Value>) -> Result<bool> {
+        let (before, mut has_row) = (values.len(), false);
+        for (rows, call) in self.running.iter_mut().zip(&self.calls) {
+            let row = rows.next().transpose()?;
+            has_row |= row.is_some();
+            values.extend(row.unwrap_or_else(|| vec![Value::Null; call.columns.len()]));
+        }
+        self.number += 1;
+        values.push(self.number.into());
+        if !has_row {
+            values.truncate(before);
+            self.running.clear();
+        }
+        Ok(has_row)
+    }
+}

@@ -1,0 +1,180 @@
+//! Joins: by DataFusion's hash join, or row by row where the right side reads the left one.
+
+use super::chunk::build;
+use super::evaluate::Row;
+use super::memory::Held;
+use super::operators::{chunk_of, field, schema, wrapped};
+use super::{Chunk, Chunks, Env, or_error};
+use crate::console::error::Result;
+use crate::console::sql::errors::internal;
+use crate::console::sql::expr::{Column, Expr, Ids};
+use crate::console::sql::plan::{Join, Plan};
+use crate::console::sql::syntax::JoinKind;
+use crate::console::sql::types::{BOOL, INT8, Value};
+use crate::limits::SQL_CHUNK_ROWS;
+use datafusion::arrow::array::RecordBatch;
+use datafusion::arrow::datatypes::{DataType, Schema};
+use datafusion::common::{JoinSide, JoinType, NullEquality};
+use datafusion::logical_expr::ColumnarValue;
+use datafusion::physical_expr::PhysicalExpr;
+use datafusion::physical_plan::joins::utils::{ColumnIndex, JoinFilter};
+use datafusion::physical_plan::joins::{HashJoinExec, PartitionMode};
+use std::fmt;
+use std::sync::Arc;
+
+/// Reads both sides in step until one ends: that is the smaller, and goes into the hash table. Tables have no statistics.
+fn race(env: &Env, sides: &mut [Chunks; 2]) -> Result<(usize, [Held; 2])> {
+    let (mut read, mut bytes) = ([Held::new(env.budget()), Held::new(env.budget())], [0, 0]);
+    loop {
+        let side = usize::from(bytes[1] <= bytes[0]);
+        let Some(chunk) = sides[side].next().transpose()? else { return Ok((side, read)) };
+        bytes[side] += chunk.bytes() + chunk.rows;
+        read[side].push(chunk)?;
+    }
+}
+
+pub fn hash_join(env: &Env, plan: &Plan, join: &Join) -> Result<Chunks> {
+    let mut sides = [env.run(&plan.inputs[0])?, env.run(&plan.inputs[1])?];
+    let (small, mut read) = race(env, &mut sides)?;
+    let is_wide = read.iter().flat_map(|held| &held.chunks).any(|chunk| chunk.repeats() < SQL_CHUNK_ROWS);
+    read.rotate_left(small);
+    sides.rotate_left(small);
+    let ([built, probed], [_, rest]) = (read, sides);
+    // Rows that turn out wide only now will be repeated up to a chunk's number of times.
+    let rest = env.each(rest, move |env, it| {
+        env.budget().add(if is_wide { 0 } else { it.width() * SQL_CHUNK_ROWS }).map(|()| it)
+    });
+    // Without keys, all rows have the same.
+    let constant = [[Expr::constant(INT8, 0), Expr::constant(INT8, 0)]];
+    let keys = if join.keys.is_empty() { &constant[..] } else { &join.keys };
+    let columns = [small, 1 - small].map(|side| &plan.inputs[side].columns[..]);
+    let keys_of = |side: usize| keys.iter().map(|pair| pair[side].clone()).collect();
+    let operator = HashJoinExec::try_new(
+        env.feed(built.drain(), keys_of(small), columns[0])?,
+        env.feed(Box::new(probed.drain().chain(rest)), keys_of(1 - small), columns[1])?,
+        (0..keys.len()).map(|index| (field(index), field(index))).collect(),
+        filter(env, &join.conditions, keys, columns),
+        &match (join.kind, small) {
+            (JoinKind::Inner, _) => JoinType::Inner,
+            (JoinKind::Full, _) => JoinType::Full,
+            (_, 0) => JoinType::Left,
+            _ => JoinType::Right,
+        },
+        None,
+        PartitionMode::CollectLeft,
+        NullEquality::NullEqualsNothing,
+        false,
+    );
+    let starts = [keys.len(), 2 * keys.len() + columns[0].len()];
+    let outputs = starts.into_iter().zip(columns).flat_map(|(start, columns)| (start..).zip(columns.iter().copied()));
+    let memory = &env.execution.memory;
+    env.drive(&operator.map_err(internal)?, if is_wide { &memory.task_by_row } else { &memory.task }, outputs.collect())
+}
+
+fn filter(env: &Env, conditions: &[Expr], keys: &[[Expr; 2]], sides: [&[Column]; 2]) -> Option<JoinFilter> {
+    let mut reads = Ids::new();
+    conditions.first()?;
+    conditions.iter().for_each(|condition| condition.add_reads(&mut reads));
+    // A batch needs a column, also where the conditions read none.
+    let (mut indexes, mut columns) = (vec![ColumnIndex { index: 0, side: JoinSide::Left }], Vec::new());
+    for (side, all) in [JoinSide::Left, JoinSide::Right].into_iter().zip(sides) {
+        for (index, column) in (keys.len()..).zip(all).filter(|(_, column)| reads.contains(&column.id)) {
+            columns.push((indexes.len(), *column));
+            indexes.push(ColumnIndex { index, side });
+        }
+    }
+    let schema = schema([keys[0][0].ty].into_iter().chain(columns.iter().map(|(_, column)| column.ty)));
+    Some(JoinFilter::new(
+        Arc::new(Conditions { env: env.clone(), conditions: conditions.to_vec(), columns }),
+        indexes,
+        schema,
+    ))
+}
+
+/// What a pair of rows with equal keys must also meet.
+struct Conditions {
+    env: Env,
+    conditions: Vec<Expr>,
+    columns: Vec<(usize, Column)>,
+}
+
+impl PhysicalExpr for Conditions {
+    fn data_type(&self, _: &Schema) -> datafusion::error::Result<DataType> {
+        Ok(DataType::Boolean)
+    }
+
+    fn nullable(&self, _: &Schema) -> datafusion::error::Result<bool> {
+        Ok(false)
+    }
+
+    fn evaluate(&self, batch: &RecordBatch) -> datafusion::error::Result<ColumnarValue> {
+        let chunk = chunk_of(batch, &self.columns);
+        let mut test = |row| Row::new(&self.env, &chunk, row).meets(&self.conditions).map(Value::Bool);
+        let passed = self.env.tick().and_then(|()| build(BOOL, chunk.rows, &mut self.env.budget(), &mut test));
+        passed.map(ColumnarValue::Array).map_err(wrapped)
+    }
+
+    fn children(&self) -> Vec<&Arc<dyn PhysicalExpr>> {
+        Vec::new()
+    }
+
+    fn with_new_children(
+        self: Arc<Self>,
+        _: Vec<Arc<dyn PhysicalExpr>>,
+    ) -> datafusion::error::Result<Arc<dyn PhysicalExpr>> {
+        Ok(self)
+    }
+
+    fn fmt_sql(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{} conditions", self.conditions.len())
+    }
+}
+
+impl fmt::Display for Conditions {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.fmt_sql(out)
+    }
+}
+
+impl fmt::Debug for Conditions {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.fmt_sql(out)
+    }
+}
+
+impl PartialEq for Conditions {
+    fn eq(&self, other: &Self) -> bool {
+        std::ptr::eq(self, other)
+    }
+}
+
+impl Eq for Conditions {}
+
+impl std::hash::Hash for Conditions {
+    fn hash<H: std::hash::Hasher>(&self, hasher: &mut H) {
+        std::ptr::hash(self, hasher);
+    }
+}
+
+/// The conditions are part of the right side by now.
+pub fn lateral(env: &Env, plan: &Plan, kind: JoinKind) -> Result<Chunks> {
+    let (lefts, env, right) = (env.run(&plan.inputs[0])?, env.clone(), plan.inputs[1].clone());
+    let free = right.free();
+    let rows = lefts.flat_map(|chunk| or_error(chunk.map(|chunk| Box::new(chunk.pieces(1).map(Ok)) as Chunks)));
+    Ok(Box::new(rows.flat_map(move |left| or_error(left.and_then(|left| partners(&env, left, &right, &free, kind))))))
+}
+
+fn partners(env: &Env, left: Chunk, right: &Arc<Plan>, free: &Ids, kind: JoinKind) -> Result<Chunks> {
+    let mut found = Row::new(env, &left, 0).inner(free)?.run(right)?.peekable();
+    if kind == JoinKind::Left && found.peek().is_none() {
+        return Ok(Box::new(std::iter::once(
+            left.with(&right.columns, &mut env.budget(), &mut |_, _, _| Ok(Value::Null)),
+        )));
+    }
+    let repeats = left.repeats();
+    let pieces = found.flat_map(move |chunk| or_error(chunk.map(|it| Box::new(it.pieces(repeats).map(Ok)) as Chunks)));
+    Ok(env.each(Box::new(pieces), move |_, mut chunk| {
+        chunk.columns.extend(left.take(vec![0; chunk.rows])?.columns);
+        Ok(chunk)
+    }))
+}

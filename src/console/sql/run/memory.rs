@@ -1,0 +1,101 @@
+//! The memory that all statements share. Nothing is spilled to disk.
+
+use super::{Chunk, Chunks};
+use crate::console::error::{Result, SqlError};
+use crate::console::sql::errors::internal;
+use crate::limits::{SQL_CHUNK_ROWS, SQL_UNCOUNTED_BYTES};
+use datafusion::execution::TaskContext;
+use datafusion::execution::config::SessionConfig;
+use datafusion::execution::disk_manager::{DiskManagerBuilder, DiskManagerMode};
+use datafusion::execution::memory_pool::{GreedyMemoryPool, MemoryConsumer, MemoryReservation};
+use datafusion::execution::runtime_env::RuntimeEnvBuilder;
+use std::sync::Arc;
+
+pub struct Memory {
+    bytes: usize,
+    /// For DataFusion's operators.
+    pub(super) task: Arc<TaskContext>,
+    /// For those whose rows are so wide that they must come one by one.
+    pub(super) task_by_row: Arc<TaskContext>,
+}
+
+impl Memory {
+    pub fn new(bytes: usize) -> Result<Self> {
+        let no_disk = DiskManagerBuilder::default().with_mode(DiskManagerMode::Disabled);
+        let pool = Arc::new(GreedyMemoryPool::new(bytes));
+        let runtime = RuntimeEnvBuilder::new().with_disk_manager_builder(no_disk).with_memory_pool(pool);
+        let runtime = runtime.build_arc().map_err(internal)?;
+        let task = |rows| {
+            let config = SessionConfig::new().with_batch_size(rows).with_sort_spill_reservation_bytes(0);
+            Arc::new(TaskContext::default().with_session_config(config).with_runtime(runtime.clone()))
+        };
+        Ok(Self { bytes, task: task(SQL_CHUNK_ROWS), task_by_row: task(1) })
+    }
+
+    pub(super) fn exhausted(&self) -> SqlError {
+        SqlError::new(
+            "53200",
+            format!("out of memory: the statements that run now may hold {} MiB together", self.bytes >> 20),
+        )
+        .with_hint("Sort, join or group fewer rows, add a LIMIT, or give the console more memory in the configuration.")
+    }
+}
+
+/// What one operator holds. It is given back when this is dropped.
+pub struct Budget {
+    memory: Arc<Memory>,
+    reservation: Option<MemoryReservation>,
+    uncounted: usize,
+}
+
+impl Budget {
+    pub fn new(memory: Arc<Memory>) -> Self {
+        Self { memory, reservation: None, uncounted: 0 }
+    }
+
+    pub fn add(&mut self, bytes: usize) -> Result {
+        self.uncounted += bytes;
+        if self.uncounted < SQL_UNCOUNTED_BYTES {
+            return Ok(());
+        }
+        let register = || MemoryConsumer::new("statement").register(self.memory.task.memory_pool());
+        let reservation = self.reservation.get_or_insert_with(register);
+        reservation.try_grow(std::mem::take(&mut self.uncounted)).map_err(|_| self.memory.exhausted())
+    }
+
+    fn give_back(&mut self, bytes: usize) {
+        self.reservation.iter().for_each(|reservation| reservation.shrink(bytes.min(reservation.size())));
+    }
+}
+
+/// Chunks that wait in memory.
+pub struct Held {
+    pub chunks: Vec<Chunk>,
+    pub budget: Budget,
+}
+
+impl Held {
+    pub fn new(budget: Budget) -> Self {
+        Self { chunks: Vec::new(), budget }
+    }
+
+    pub fn push(&mut self, chunk: Chunk) -> Result {
+        self.budget.add(chunk.bytes()).map(|()| self.chunks.push(chunk))
+    }
+
+    /// All of an input as one chunk, and what accounts for it.
+    pub fn whole(mut input: Chunks, budget: Budget) -> Result<(Chunk, Budget)> {
+        let mut held = Self::new(budget);
+        input.try_for_each(|chunk| held.push(chunk?))?;
+        let bytes = held.chunks.iter().map(Chunk::bytes).sum();
+        held.budget.add(bytes)?;
+        let whole = Chunk::concat(&held.chunks)?;
+        held.budget.give_back(bytes);
+        Ok((whole, held.budget))
+    }
+
+    pub fn drain(self) -> Chunks {
+        let Self { chunks, mut budget } = self;
+        Box::new(chunks.into_iter().inspect(move |chunk| budget.give_back(chunk.bytes())).map(Ok))
+    }
+}

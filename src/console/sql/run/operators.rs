@@ -1,0 +1,132 @@
+//! The way into DataFusion's operators and out again, and its sort. They see values only as cargo, beside keys that compare bytewise.
+
+use super::chunk::{build, data_type};
+use super::evaluate::Row;
+use super::{Chunk, Chunks, Env};
+use crate::console::error::{Result, SqlError};
+use crate::console::sql::errors::internal;
+use crate::console::sql::expr::{Column, Expr};
+use crate::console::sql::plan::{Plan, SortKey};
+use crate::console::sql::types::Type;
+use crate::limits::SQL_TOP_ROWS_MAX;
+use datafusion::arrow::array::{ArrayRef, RecordBatch};
+use datafusion::arrow::compute::SortOptions;
+use datafusion::arrow::datatypes::{Field, Schema, SchemaRef};
+use datafusion::error::DataFusionError;
+use datafusion::execution::{SendableRecordBatchStream, TaskContext};
+use datafusion::physical_expr::{LexOrdering, PhysicalExpr, PhysicalSortExpr, expressions};
+use datafusion::physical_plan::ExecutionPlan;
+use datafusion::physical_plan::sorts::sort::SortExec;
+use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
+use datafusion::physical_plan::streaming::{PartitionStream, StreamingTableExec};
+use futures::StreamExt;
+use parking_lot::Mutex;
+use std::sync::Arc;
+
+pub fn schema(types: impl Iterator<Item = Type>) -> SchemaRef {
+    let fields = types.enumerate().map(|(index, ty)| Field::new(index.to_string(), data_type(ty), true));
+    Arc::new(Schema::new(fields.collect::<Vec<_>>()))
+}
+
+pub fn field(index: usize) -> Arc<dyn PhysicalExpr> {
+    Arc::new(expressions::Column::new(&index.to_string(), index))
+}
+
+pub fn wrapped(error: SqlError) -> DataFusionError {
+    DataFusionError::External(Box::new(error))
+}
+
+/// An input of an operator: keys, then the columns of a chunk.
+struct Feed {
+    env: Env,
+    schema: SchemaRef,
+    keys: Vec<Expr>,
+    chunks: Mutex<Option<Chunks>>,
+}
+
+impl std::fmt::Debug for Feed {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.schema.fmt(out)
+    }
+}
+
+impl PartitionStream for Feed {
+    fn schema(&self) -> &SchemaRef {
+        &self.schema
+    }
+
+    fn execute(&self, _: Arc<TaskContext>) -> SendableRecordBatchStream {
+        let (env, schema, keys) = (self.env.clone(), self.schema.clone(), self.keys.clone());
+        let batch = move |chunk: Chunk| {
+            let mut arrays = env.arrays(&chunk, &keys)?;
+            arrays.extend(chunk.columns.into_iter().map(|(_, array)| array));
+            RecordBatch::try_new(schema.clone(), arrays).map_err(internal)
+        };
+        let batches =
+            self.chunks.lock().take().into_iter().flatten().map(move |it| it.and_then(&batch).map_err(wrapped));
+        Box::pin(RecordBatchStreamAdapter::new(self.schema.clone(), futures::stream::iter(batches)))
+    }
+}
+
+impl Env {
+    pub(super) fn arrays(&self, chunk: &Chunk, exprs: &[Expr]) -> Result<Vec<ArrayRef>> {
+        let mut budget = self.budget();
+        let array = |expr: &Expr| match expr.column().and_then(|column| chunk.find(column.id)) {
+            Some((_, array)) => Ok(array.clone()),
+            None => build(expr.ty, chunk.rows, &mut budget, &mut |row| Row::new(self, chunk, row).value(expr)),
+        };
+        exprs.iter().map(array).collect()
+    }
+
+    pub(super) fn unwrapped(&self, error: DataFusionError) -> SqlError {
+        match error.find_root() {
+            DataFusionError::External(inner) => inner.downcast_ref().cloned().unwrap_or_else(|| internal(inner)),
+            DataFusionError::ResourcesExhausted(_) => self.execution.memory.exhausted(),
+            other => internal(other),
+        }
+    }
+
+    pub(super) fn feed(&self, chunks: Chunks, keys: Vec<Expr>, columns: &[Column]) -> Result<Arc<dyn ExecutionPlan>> {
+        let schema = schema(keys.iter().map(|key| key.ty).chain(columns.iter().map(|column| column.ty)));
+        let feed = Feed { env: self.clone(), schema: schema.clone(), keys, chunks: Mutex::new(Some(chunks)) };
+        Ok(Arc::new(
+            StreamingTableExec::try_new(schema, vec![Arc::new(feed)], None, [], false, None).map_err(internal)?,
+        ))
+    }
+
+    /// `columns` says which of the operator's are wanted, and what they are.
+    pub(super) fn drive(
+        &self,
+        operator: &dyn ExecutionPlan,
+        task: &Arc<TaskContext>,
+        columns: Vec<(usize, Column)>,
+    ) -> Result<Chunks> {
+        let (env, mut batches) =
+            (self.clone(), operator.execute(0, task.clone()).map_err(|error| self.unwrapped(error))?);
+        Ok(Box::new(std::iter::from_fn(move || {
+            let batch = env.execution.session.worker.wait(batches.next()).transpose()?;
+            Some(
+                batch
+                    .and_then(|batch| batch.map_err(|error| env.unwrapped(error)))
+                    .map(|batch| chunk_of(&batch, &columns)),
+            )
+        })))
+    }
+}
+
+pub fn chunk_of(batch: &RecordBatch, columns: &[(usize, Column)]) -> Chunk {
+    Chunk {
+        rows: batch.num_rows(),
+        columns: columns.iter().map(|(at, column)| (*column, batch.column(*at).clone())).collect(),
+    }
+}
+
+pub fn sort(env: &Env, input: &Arc<Plan>, keys: &[SortKey], wanted: Option<usize>) -> Result<Chunks> {
+    let order = keys.iter().enumerate().map(|(index, key)| {
+        PhysicalSortExpr::new(field(index), SortOptions { descending: key.descending, nulls_first: key.nulls_first })
+    });
+    let Some(order) = LexOrdering::new(order) else { return env.run(input) };
+    let feed = env.feed(env.run(input)?, keys.iter().map(|key| key.key.clone()).collect(), &input.columns)?;
+    let sort = SortExec::new(order, feed).with_fetch(wanted.filter(|rows| *rows <= SQL_TOP_ROWS_MAX));
+    env.drive(&sort, &env.execution.memory.task, (keys.len()..).zip(input.columns.iter().copied()).collect())
+}

@@ -1,0 +1,116 @@
+//! Reads tables, views and the catalogue.
+
+use super::chunk::{build, printed};
+use super::{Chunk, Chunks, Env};
+use crate::console::database::{Page, Table, TextColumn, Transaction, Values};
+use crate::console::error::{Result, SqlError};
+use crate::console::sql::catalog::Origin;
+use crate::console::sql::errors::internal;
+use crate::console::sql::expr::Column;
+use crate::console::sql::plan::Scan;
+use crate::console::sql::types::text_form::{fitted, hex, read, utf8};
+use crate::console::sql::types::{Storage, Value, modifier};
+use crate::record::Key;
+use bytes::Bytes;
+use datafusion::arrow::array::{ArrayRef, LargeStringArray};
+use datafusion::arrow::buffer::{NullBuffer, OffsetBuffer};
+use futures::StreamExt;
+use std::sync::Arc;
+
+impl Env {
+    pub(super) fn transaction(&self) -> Result<&dyn Transaction> {
+        self.execution
+            .transaction
+            .get()
+            .map(Arc::as_ref)
+            .ok_or_else(|| internal("a table is read without a transaction"))
+    }
+}
+
+/// The text of a key; none where no row can have it.
+pub fn key_of(table: &Table, columns: &[Column], values: &[Value]) -> Option<Vec<Bytes>> {
+    let key = columns.iter().zip(&table.columns).filter(|(_, defined)| defined.key).zip(values);
+    key.map(|((column, _), value)| {
+        let is_in_range = !column.ty.is_integer() || fitted(column.ty, Some(value.int())).is_ok();
+        let is_kept = modifier::apply(column.ty, column.modifier, value.clone(), true).is_ok_and(|kept| kept == *value);
+        printed(column.ty, value).filter(|_| is_in_range && is_kept)
+    })
+    .collect()
+}
+
+/// The key of a row from what [`Scan::row_key`] holds.
+pub fn row_key(digits: &str) -> Key {
+    let pairs = (0..digits.len()).step_by(2).filter_map(|at| digits.get(at..at + 2));
+    Key(pairs.filter_map(|pair| u8::from_str_radix(pair, 16).ok()).collect())
+}
+
+fn page_of<'a>(rows: impl Iterator<Item = Vec<Option<&'a [u8]>>>, width: usize) -> Page {
+    let mut page = Page { columns: vec![TextColumn::default(); width], ..Page::default() };
+    for row in rows {
+        page.columns.iter_mut().zip(row).for_each(|(column, value)| column.push(value));
+        page.rows += 1;
+    }
+    page
+}
+
+fn picked(rows: &[Values], wanted: &[usize]) -> Page {
+    let rows = rows.iter().map(|row| wanted.iter().map(|at| row.get(*at).and_then(Option::as_deref)).collect());
+    page_of(rows, wanted.len())
+}
+
+pub fn scan(env: &Env, scan: &Scan, needed: &[Column]) -> Result<Chunks> {
+    let (wanted, columns): (Vec<_>, Vec<_>) =
+        scan.columns.iter().enumerate().filter(|(_, it)| needed.contains(it)).unzip();
+    let (session, row_key, env) = (&env.execution.session, scan.row_key, env.clone());
+    let page = match (&scan.origin, &scan.key) {
+        (Origin::Table(table), None) => return whole_table(env, table, &wanted, columns, row_key),
+        (Origin::Table(table), Some(key)) => {
+            let values = key.iter().map(|value| env.value(value)).collect::<Result<Vec<_>>>()?;
+            let Some(key) = key_of(table, &scan.columns, &values) else { return Ok(Box::new(std::iter::empty())) };
+            let (keys, rows): (_, Vec<_>) =
+                session.worker.ask(env.transaction()?.get(table, &key))?.into_iter().unzip();
+            Page { keys, ..picked(&rows, &wanted) }
+        }
+        (Origin::View(view), _) => picked(&session.worker.ask(view.rows())?, &wanted),
+        (Origin::System(system), _) => {
+            let rows = system.read(session.catalog(), &wanted);
+            page_of(
+                rows.iter().map(|row| row.iter().map(|it| it.as_deref().map(str::as_bytes)).collect()),
+                wanted.len(),
+            )
+        }
+    };
+    Ok(Box::new(std::iter::once(chunk_of(&env, page, &columns, row_key))))
+}
+
+fn whole_table(env: Env, table: &Table, wanted: &[usize], columns: Vec<Column>, key: Option<Column>) -> Result<Chunks> {
+    let worker = env.execution.session.worker.clone();
+    let mut pages = futures::stream::select_all(worker.ask(async { env.transaction()?.scan(table, wanted) })?);
+    Ok(Box::new(std::iter::from_fn(move || {
+        let page = worker.ask(async { pages.next().await.transpose() }).transpose()?;
+        Some(page.and_then(|page| chunk_of(&env, page, &columns, key)))
+    })))
+}
+
+fn chunk_of(env: &Env, page: Page, columns: &[Column], row_key: Option<Column>) -> Result<Chunk> {
+    let arrays = columns.iter().zip(page.columns).map(|(column, texts)| Ok((*column, array_of(env, *column, texts)?)));
+    let chunk = Chunk { rows: page.rows, columns: arrays.collect::<Result<_>>()? };
+    chunk.with(row_key.as_slice(), &mut env.budget(), &mut |_, _, row| {
+        Ok(page.keys.get(row).map(|key| hex(&key.0)).into())
+    })
+}
+
+fn array_of(env: &Env, column: Column, texts: TextColumn) -> Result<ArrayRef> {
+    if column.ty.storage() == Storage::Text {
+        let offsets = OffsetBuffer::new([0].into_iter().chain(texts.ends.iter().map(|end| *end as i64)).collect());
+        let nulls = texts.is_null.contains(&true).then(|| texts.is_null.iter().map(|it| !it).collect::<NullBuffer>());
+        let array = LargeStringArray::try_new(offsets, texts.text.into(), nulls);
+        return Ok(Arc::new(array.map_err(|_| SqlError::new("22021", "a value of the table is not UTF-8"))?));
+    }
+    let text = utf8(&texts.text)?;
+    build(column.ty, texts.ends.len(), &mut env.budget(), &mut |row| {
+        let start = row.checked_sub(1).map_or(0, |before| texts.ends[before]);
+        let value = text.get(start..texts.ends[row]).filter(|_| !texts.is_null[row]);
+        value.map_or(Ok(Value::Null), |value| read(column.ty, value))
+    })
+}

@@ -1,0 +1,132 @@
+//! Makes changes of a plan's rows. All are computed before the first is written, so a statement never reads its own writes.
+
+use super::Env;
+use super::chunk::printed;
+use super::evaluate::{Arguments, Row};
+use super::memory::Budget;
+use super::repeated::key_bytes;
+use super::scan::row_key;
+use crate::console::database::{self, Values};
+use crate::console::error::Result;
+use crate::console::sql::bind::{Change, OnConflict, Verb};
+use crate::console::sql::errors::fail;
+use crate::console::sql::expr::{Column, Expr};
+use crate::console::sql::plan::Plan;
+use crate::console::sql::types::text_form::{read, utf8};
+use crate::console::sql::types::{Value, order};
+use std::collections::HashSet;
+use std::sync::Arc;
+
+/// A change, and the row as it is then; none of a row that is deleted.
+type Made = Option<(database::Change, Arguments)>;
+
+struct Writer<'a> {
+    env: &'a Env,
+    change: &'a Change,
+    /// The keys of the rows that the statement has changed.
+    touched: HashSet<Arguments>,
+    budget: Budget,
+}
+
+/// Answers the tag, and the rows of `RETURNING`.
+pub fn write(env: &Env, plan: &Arc<Plan>, change: &Change, returning: &[Expr]) -> Result<(String, Vec<Values>)> {
+    let (worker, transaction) = (&env.execution.session.worker, env.transaction()?);
+    if !change.table.is_local {
+        // The database says why not, also where no row matches.
+        worker.ask(transaction.write(&change.table, Vec::new()))?;
+    }
+    let mut writer = Writer { env, change, touched: HashSet::new(), budget: env.budget() };
+    let (mut changes, mut returned) = (Vec::new(), Vec::new());
+    for chunk in env.run(plan)? {
+        let chunk = chunk?;
+        for row in (0..chunk.rows).map(|index| Row::new(env, &chunk, index)) {
+            let Some((made, values)) = writer.make(row)? else { continue };
+            writer.budget.add(key_bytes(&values))?;
+            changes.push(made);
+            if !returning.is_empty() {
+                let values = row.with(&named(&change.columns, values)).values(returning)?;
+                writer.budget.add(key_bytes(&values))?;
+                returned.push(returning.iter().zip(&values).map(|(expr, value)| printed(expr.ty, value)).collect());
+            }
+        }
+    }
+    let tag = match change.verb {
+        Verb::Insert => format!("INSERT 0 {}", changes.len()),
+        Verb::Update => format!("UPDATE {}", changes.len()),
+        Verb::Delete => format!("DELETE {}", changes.len()),
+        Verb::Truncate => "TRUNCATE TABLE".to_owned(),
+    };
+    worker.ask(transaction.write(&change.table, changes))?;
+    Ok((tag, returned))
+}
+
+fn named(columns: &[Column], values: Arguments) -> Vec<(u32, Value)> {
+    columns.iter().map(|column| column.id).zip(values).collect()
+}
+
+impl Writer<'_> {
+    fn texts(&self, values: &[Value]) -> Values {
+        self.change.columns.iter().zip(values).map(|(column, value)| printed(column.ty, value)).collect()
+    }
+
+    /// Whether it is the first time.
+    fn touch(&mut self, key: Arguments) -> Result<bool> {
+        self.budget.add(key_bytes(&key)).map(|()| self.touched.insert(key))
+    }
+
+    fn make(&mut self, row: Row<'_>) -> Result<Made> {
+        let Some(column) = self.change.row_key else { return self.insert(row) };
+        let key = row.value(&column.into())?;
+        // A join may bring a row several times; the first counts.
+        if !self.touch([key.clone()].into_iter().collect())? {
+            return Ok(None);
+        }
+        let (key, values) = (row_key(key.text()), row.values(&self.change.values)?);
+        Ok(Some(match self.change.verb {
+            Verb::Update => (database::Change::Update(key, self.texts(&values)), values),
+            _ => (database::Change::Delete(key), values),
+        }))
+    }
+
+    fn insert(&mut self, row: Row<'_>) -> Result<Made> {
+        let Change { table, columns, values, conflict, .. } = self.change;
+        let values = row.values(values)?;
+        let key: Vec<_> =
+            (0..columns.len()).filter(|at| table.columns[*at].key).map(|at| (columns[at].ty, &values[at])).collect();
+        let text = key.iter().map(|(ty, value)| printed(*ty, value)).collect::<Option<Vec<_>>>();
+        if let (Some(conflict), Some(text)) = (conflict, text.filter(|text| !text.is_empty())) {
+            let key = key.iter().map(|(ty, value)| order::key(*ty, value)).collect::<Result<Arguments>>()?;
+            match (self.touched.contains(&key), conflict.values.is_empty()) {
+                (true, true) => return Ok(None),
+                (true, false) => return fail("21000", "ON CONFLICT DO UPDATE command cannot affect row a second time"),
+                (false, _) => {}
+            }
+            if let Some(old) = self.env.execution.session.worker.ask(self.env.transaction()?.get(table, &text))? {
+                let made = self.resolve(row, conflict, old, values)?;
+                return if made.is_some() { self.touch(key).map(|_| made) } else { Ok(None) };
+            }
+            self.touch(key)?;
+        }
+        Ok(Some((database::Change::Insert(self.texts(&values)), values)))
+    }
+
+    fn resolve(
+        &self,
+        row: Row<'_>,
+        conflict: &OnConflict,
+        (key, old): (crate::record::Key, Values),
+        new: Arguments,
+    ) -> Result<Made> {
+        let old = self.change.columns.iter().zip(&old).map(|(column, text)| match text {
+            Some(text) => read(column.ty, utf8(text)?),
+            None => Ok(Value::Null),
+        });
+        let both = [named(&self.change.columns, old.collect::<Result<_>>()?), named(&conflict.excluded, new)].concat();
+        let row = row.with(&both);
+        if conflict.values.is_empty() || !row.meets(&conflict.conditions)? {
+            return Ok(None);
+        }
+        let values = row.values(&conflict.values)?;
+        Ok(Some((database::Change::Update(key, self.texts(&values)), values)))
+    }
+}

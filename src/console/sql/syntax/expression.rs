@@ -1,0 +1,196 @@
+//! Operators, by precedence.
+
+use super::lexer::Kind;
+use super::parser::Parser;
+use super::{Call, Term};
+use crate::console::error::Result;
+use crate::console::sql::errors::refuse;
+
+/// From the weakest.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Level {
+    Whole,
+    Or,
+    And,
+    Not,
+    Is,
+    Comparison,
+    Pattern,
+    Other,
+    Sum,
+    Product,
+    Power,
+    Zone,
+    Collate,
+    Sign,
+    Suffix,
+}
+
+pub(super) fn call(name: &str, arguments: Vec<Term>) -> Term {
+    Term::Call(Box::new(Call { name: name.to_owned(), arguments, ..Call::default() }))
+}
+
+fn negated_if(is_negated: bool, term: Term) -> Term {
+    if is_negated { Term::Not(Box::new(term)) } else { term }
+}
+
+impl Parser<'_> {
+    pub fn term(&mut self) -> Result<Term> {
+        self.term_above(Level::Whole)
+    }
+
+    pub fn term_above(&mut self, floor: Level) -> Result<Term> {
+        self.nested(|parser| {
+            let mut left = parser.prefixed()?;
+            while let Some(level) = parser.level().filter(|level| *level > floor) {
+                left = parser.continued(left, level)?;
+                parser.grow()?;
+                if level == Level::Comparison && parser.level() == Some(level) {
+                    return Err(parser.unexpected());
+                }
+            }
+            Ok(left)
+        })
+    }
+
+    fn level(&self) -> Option<Level> {
+        let is_pattern = |word| matches!(word, "between" | "in" | "like" | "ilike" | "similar");
+        Some(match self.peek(0) {
+            "or" => Level::Or,
+            "and" => Level::And,
+            "is" | "isnull" | "notnull" => Level::Is,
+            "=" | "<>" | "<" | "<=" | ">" | ">=" => Level::Comparison,
+            word if is_pattern(word) || (word == "not" && is_pattern(self.peek(1))) => Level::Pattern,
+            "+" | "-" => Level::Sum,
+            "*" | "/" | "%" => Level::Product,
+            "^" => Level::Power,
+            "at" if self.peek(1) == "time" => Level::Zone,
+            "collate" => Level::Collate,
+            "::" | "[" | "." => Level::Suffix,
+            _ if self.kind(0) == Some(Kind::Operator) || self.sees("operator (") => Level::Other,
+            _ => return None,
+        })
+    }
+
+    fn prefixed(&mut self) -> Result<Term> {
+        let level = match self.peek(0) {
+            "not" => Level::Not,
+            "-" | "+" => Level::Sign,
+            _ if self.level() == Some(Level::Other) => Level::Other,
+            _ => return self.primary(),
+        };
+        let operator = self.operator()?;
+        Ok(match (operator.as_str(), self.term_above(level)?) {
+            ("not", operand) => Term::Not(Box::new(operand)),
+            // The least integer has no positive counterpart of its type.
+            ("-", Term::Number(digits)) if !digits.starts_with('-') => Term::Number(format!("-{digits}")),
+            (_, operand) => Term::Operator(operator, vec![operand]),
+        })
+    }
+
+    fn operator(&mut self) -> Result<String> {
+        if !self.eat("operator") {
+            return Ok(self.take());
+        }
+        self.enclosed(|parser| {
+            parser.eat("pg_catalog .");
+            if parser.kind(0) == Some(Kind::Operator) { Ok(parser.take()) } else { Err(parser.unexpected()) }
+        })
+    }
+
+    fn continued(&mut self, left: Term, level: Level) -> Result<Term> {
+        match level {
+            Level::Or | Level::And => {
+                let mut terms = vec![left];
+                while self.level() == Some(level) {
+                    self.next += 1;
+                    terms.push(self.term_above(level)?);
+                }
+                Ok(if level == Level::Or { Term::Or(terms) } else { Term::And(terms) })
+            }
+            Level::Is => self.test(left),
+            Level::Pattern => self.pattern(left),
+            Level::Zone => {
+                self.expect("at time zone")?;
+                Ok(call("timezone", vec![self.term_above(level)?, left]))
+            }
+            Level::Collate => {
+                self.next += 1;
+                Ok(Term::Collate(Box::new(left), self.name()?.last().to_owned()))
+            }
+            Level::Suffix => self.suffix(left),
+            _ => {
+                let operator = self.operator()?;
+                self.right_side(operator, left, level)
+            }
+        }
+    }
+
+    fn right_side(&mut self, operator: String, left: Term, level: Level) -> Result<Term> {
+        if matches!(self.peek(0), "any" | "some" | "all") {
+            let all = self.take() == "all";
+            return Ok(Term::Any { operator, sides: Box::new([left, self.in_parentheses()?]), all });
+        }
+        let mut right = self.term_above(level)?;
+        if level == Level::Pattern && self.eat("escape") {
+            right = call("like_escape", vec![right, self.term_above(level)?]);
+        }
+        Ok(Term::Operator(operator, vec![left, right]))
+    }
+
+    fn test(&mut self, left: Term) -> Result<Term> {
+        let word = self.take();
+        let is_negated = word == "notnull" || (word == "is" && self.eat("not"));
+        let test = if word != "is" || self.eat("null") || self.eat("unknown") {
+            Term::Is(Box::new(left), None)
+        } else if matches!(self.peek(0), "true" | "false") {
+            Term::Is(Box::new(left), Some(self.take() == "true"))
+        } else {
+            self.expect("distinct from")?;
+            Term::IsDistinct(Box::new([left, self.term_above(Level::Is)?]))
+        };
+        Ok(negated_if(is_negated, test))
+    }
+
+    fn pattern(&mut self, left: Term) -> Result<Term> {
+        let is_negated = self.eat("not");
+        self.refuse_any(&["similar to", "between symmetric"])?;
+        let test = if self.eat("between") {
+            let low = self.term_above(Level::Pattern)?;
+            self.expect("and")?;
+            Term::Between(Box::new([left, low, self.term_above(Level::Pattern)?]))
+        } else if self.eat("in") {
+            match self.in_parentheses()? {
+                query @ Term::Subquery(_) => {
+                    Term::Any { operator: "=".into(), sides: Box::new([left, query]), all: false }
+                }
+                Term::Row(items) if !matches!(left, Term::Row(_)) || matches!(items.first(), Some(Term::Row(_))) => {
+                    Term::In(Box::new(left), items)
+                }
+                item => Term::In(Box::new(left), vec![item]),
+            }
+        } else {
+            let operator = if self.eat("ilike") { "~~*" } else { self.expect("like").map(|()| "~~")? };
+            let operator = if is_negated { format!("!{operator}") } else { operator.to_owned() };
+            return self.right_side(operator, left, Level::Pattern);
+        };
+        Ok(negated_if(is_negated, test))
+    }
+
+    fn suffix(&mut self, left: Term) -> Result<Term> {
+        if self.eat("::") {
+            return Ok(Term::Cast(Box::new(left), self.type_name()?));
+        }
+        if self.eat(".") {
+            self.refuse_any(&["*"])?;
+            return Ok(Term::Field(Box::new(left), self.label()?));
+        }
+        self.expect("[")?;
+        let index = if self.sees(":") { Term::Null } else { self.term()? };
+        if self.sees(":") || self.sees("] [") {
+            return refuse("slices of arrays, and arrays of several dimensions");
+        }
+        self.expect("]")?;
+        Ok(Term::Element(Box::new([left, index])))
+    }
+}

@@ -1,0 +1,262 @@
+//! Statements as they are written. The grammar and the precedence of operators are PostgreSQL's, and the tree has no place for what
+//! the engine would ignore.
+
+mod expression;
+mod lexer;
+mod parser;
+mod primary;
+mod query;
+mod statement;
+pub mod words;
+
+pub use parser::{parse_expression, parse_name, parse_statement, parse_type};
+use std::sync::Arc;
+
+/// A name with its qualifiers.
+#[derive(Clone, Debug)]
+pub struct Name {
+    pub parts: Vec<String>,
+    /// In bytes of the statement.
+    pub at: usize,
+}
+
+impl Name {
+    pub fn last(&self) -> &str {
+        self.parts.last().map_or("", String::as_str)
+    }
+
+    pub fn qualifier(&self) -> Option<&str> {
+        self.parts.iter().rev().nth(1).map(String::as_str)
+    }
+}
+
+impl std::fmt::Display for Name {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.write_str(&self.parts.join("."))
+    }
+}
+
+#[derive(Clone, Debug)]
+pub struct TypeName {
+    /// As in `pg_type`: `int4`, not `integer`.
+    pub name: String,
+    pub modifiers: Vec<i32>,
+    pub is_array: bool,
+}
+
+#[derive(Debug)]
+pub enum Term {
+    Null,
+    Bool(bool),
+    Number(String),
+    String(String),
+    /// From 0.
+    Parameter(usize),
+    Default,
+    Column(Name),
+    /// `*` or `table.*`.
+    Star(Name),
+    Operator(String, Vec<Term>),
+    And(Vec<Term>),
+    Or(Vec<Term>),
+    Not(Box<Term>),
+    /// `IS TRUE`, `IS FALSE` or `IS NULL`.
+    Is(Box<Term>, Option<bool>),
+    IsDistinct(Box<[Term; 2]>),
+    Between(Box<[Term; 3]>),
+    In(Box<Term>, Vec<Term>),
+    /// The right side is an array or a subquery.
+    Any {
+        operator: String,
+        sides: Box<[Term; 2]>,
+        all: bool,
+    },
+    Case {
+        operand: Option<Box<Term>>,
+        branches: Vec<[Term; 2]>,
+        otherwise: Option<Box<Term>>,
+    },
+    Cast(Box<Term>, TypeName),
+    Call(Box<Call>),
+    Subquery(Box<Query>),
+    Exists(Box<Query>),
+    ArrayOf(Box<Query>),
+    Array(Vec<Term>),
+    Row(Vec<Term>),
+    Element(Box<[Term; 2]>),
+    Field(Box<Term>, String),
+    Collate(Box<Term>, String),
+}
+
+#[derive(Debug, Default)]
+pub struct Call {
+    pub name: String,
+    pub arguments: Vec<Term>,
+    pub is_distinct: bool,
+    pub order: Vec<Order>,
+    pub is_within_group: bool,
+    pub filter: Option<Term>,
+    pub over: Option<Window>,
+}
+
+#[derive(Debug, Default)]
+pub struct Window {
+    /// A window of the `WINDOW` clause that this one adds to.
+    pub base: Option<String>,
+    pub partition: Vec<Term>,
+    pub order: Vec<Order>,
+    pub frame: Option<Frame>,
+}
+
+/// Distances from the current row; `None` is unbounded.
+#[derive(Clone, Copy, Debug)]
+pub struct Frame {
+    /// Whether a row's equals count as the row itself: `RANGE`.
+    pub with_peers: bool,
+    pub start: Option<i64>,
+    pub end: Option<i64>,
+}
+
+#[derive(Debug)]
+pub struct Order {
+    pub term: Term,
+    pub descending: bool,
+    pub nulls_first: bool,
+}
+
+#[derive(Debug)]
+pub struct Query {
+    pub with: Vec<Arc<Common>>,
+    pub body: Body,
+    pub order: Vec<Order>,
+    pub limit: Option<Term>,
+    pub offset: Option<Term>,
+}
+
+/// A query of a `WITH` clause.
+#[derive(Debug)]
+pub struct Common {
+    pub alias: Alias,
+    pub query: Query,
+    pub is_recursive: bool,
+}
+
+#[derive(Debug)]
+pub enum Body {
+    Select(Box<Select>),
+    Values(Vec<Vec<Term>>),
+    Nested(Box<Query>),
+    Set { operation: SetOperation, all: bool, sides: Box<[Query; 2]> },
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SetOperation {
+    Union,
+    Intersect,
+    Except,
+}
+
+#[derive(Debug, Default)]
+pub struct Select {
+    /// Empty for a plain `DISTINCT`.
+    pub distinct: Option<Vec<Term>>,
+    pub targets: Vec<Target>,
+    pub from: Option<Source>,
+    pub filter: Option<Term>,
+    pub group: Vec<Term>,
+    pub having: Option<Term>,
+    pub windows: Vec<(String, Arc<Window>)>,
+}
+
+#[derive(Debug)]
+pub struct Target {
+    pub term: Term,
+    pub alias: Option<String>,
+}
+
+#[derive(Clone, Debug)]
+pub struct Alias {
+    pub name: String,
+    pub columns: Vec<String>,
+}
+
+#[derive(Debug)]
+pub enum Source {
+    Table(Name, Option<Alias>),
+    Query { query: Box<Query>, alias: Option<Alias>, is_lateral: bool },
+    Function { call: Box<Call>, alias: Option<Alias>, with_ordinality: bool },
+    Join { kind: JoinKind, sides: Box<[Source; 2]>, on: JoinOn },
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum JoinKind {
+    Inner,
+    Left,
+    Right,
+    Full,
+}
+
+#[derive(Debug)]
+pub enum JoinOn {
+    Nothing,
+    Condition(Term),
+    Using(Vec<String>),
+    Natural,
+}
+
+#[derive(Debug)]
+pub enum Statement {
+    Query { query: Box<Query>, as_of: Option<Term> },
+    Write(Box<Write>),
+    Definition(Definition),
+}
+
+#[derive(Debug)]
+pub struct Write {
+    pub with: Vec<Arc<Common>>,
+    pub table: Name,
+    pub alias: Option<String>,
+    pub action: Action,
+    pub returning: Vec<Target>,
+}
+
+#[derive(Debug)]
+pub enum Action {
+    /// Without rows: `DEFAULT VALUES`.
+    Insert {
+        columns: Vec<String>,
+        rows: Option<Box<Query>>,
+        conflict: Option<Conflict>,
+    },
+    /// Without assignments: `DELETE`.
+    Change {
+        assignments: Vec<(String, Term)>,
+        from: Option<Source>,
+        filter: Option<Term>,
+    },
+    Truncate,
+}
+
+#[derive(Debug)]
+pub struct Conflict {
+    pub columns: Vec<String>,
+    pub constraint: Option<String>,
+    /// None for `DO NOTHING`.
+    pub assignments: Vec<(String, Term)>,
+    pub filter: Option<Term>,
+}
+
+#[derive(Clone, Debug)]
+pub enum Definition {
+    Create { table: Name, columns: Vec<ColumnDefinition>, key: Vec<String>, if_not_exists: bool },
+    Drop { tables: Vec<Name>, if_exists: bool },
+}
+
+#[derive(Clone, Debug)]
+pub struct ColumnDefinition {
+    pub name: String,
+    pub type_name: TypeName,
+    pub not_null: bool,
+    /// As it was written.
+    pub default: Option<String>,
+}

@@ -1,0 +1,219 @@
+//! The cursor over the tokens, with names and names of types. It never goes back far, so its time is linear.
+
+use super::lexer::{Kind, Token, syntax_error, tokens};
+use super::words::is_reserved;
+use super::{Name, Statement, Term, TypeName};
+use crate::console::error::{Result, SqlError};
+use crate::console::sql::errors::{excerpt, refuse, too_complex};
+
+pub fn parse_statement(text: &str, depth_max: usize) -> Result<Statement> {
+    Parser::whole(text, depth_max, Parser::statement)
+}
+
+pub fn parse_expression(text: &str, depth_max: usize) -> Result<Term> {
+    Parser::whole(text, depth_max, Parser::term)
+}
+
+pub fn parse_name(text: &str) -> Result<Name> {
+    Parser::whole(text, 1, |parser| Ok(Name { parts: parser.separated(".", Parser::label)?, at: 0 }))
+}
+
+pub fn parse_type(text: &str) -> Result<TypeName> {
+    Parser::whole(text, 1, Parser::type_name)
+}
+
+pub(super) struct Parser<'a> {
+    pub text: &'a str,
+    pub tokens: Vec<Token>,
+    pub next: usize,
+    depth_max: usize,
+    /// Of the parser's own calls.
+    depth: usize,
+    /// Of the tree that is being read: `a + b + c` grows without a call.
+    height: usize,
+}
+
+impl<'a> Parser<'a> {
+    fn whole<T>(text: &'a str, depth_max: usize, read: fn(&mut Self) -> Result<T>) -> Result<T> {
+        let mut parser = Self { text, tokens: tokens(text)?, next: 0, depth_max, depth: 0, height: 0 };
+        let whole = read(&mut parser)?;
+        while parser.eat(";") {}
+        if parser.next < parser.tokens.len() { Err(parser.unexpected()) } else { Ok(whole) }
+    }
+
+    pub fn nested<T>(&mut self, read: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
+        self.depth += 1;
+        if self.depth > self.depth_max {
+            return too_complex();
+        }
+        let siblings = std::mem::take(&mut self.height);
+        let inner = read(self)?;
+        self.grow()?;
+        self.height = self.height.max(siblings);
+        self.depth -= 1;
+        Ok(inner)
+    }
+
+    pub fn grow(&mut self) -> Result {
+        self.height += 1;
+        if self.height > self.depth_max { too_complex() } else { Ok(()) }
+    }
+
+    pub fn position(&self) -> usize {
+        self.tokens.get(self.next).map_or(self.text.len(), |token| token.start)
+    }
+
+    pub fn error(&self, message: impl Into<String>) -> SqlError {
+        syntax_error(self.text, self.position(), message)
+    }
+
+    pub fn unexpected(&self) -> SqlError {
+        self.error(match self.tokens.get(self.next) {
+            Some(token) => format!("syntax error at or near \"{}\"", excerpt(&self.text[token.start..token.end])),
+            None => "syntax error at end of input".to_owned(),
+        })
+    }
+
+    pub fn kind(&self, ahead: usize) -> Option<Kind> {
+        self.tokens.get(self.next + ahead).map(|token| token.kind)
+    }
+
+    /// A key word or sign; empty for all other tokens.
+    pub fn peek(&self, ahead: usize) -> &str {
+        match self.tokens.get(self.next + ahead) {
+            Some(Token { kind: Kind::Word | Kind::Operator | Kind::Punctuation, text, .. }) => text,
+            _ => "",
+        }
+    }
+
+    pub fn take(&mut self) -> String {
+        self.next += 1;
+        self.tokens.get(self.next - 1).map(|token| token.text.clone()).unwrap_or_default()
+    }
+
+    /// Whether these words, with spaces between them, come next.
+    pub fn sees(&self, words: &str) -> bool {
+        words.split(' ').enumerate().all(|(ahead, word)| self.peek(ahead) == word)
+    }
+
+    pub fn eat(&mut self, words: &str) -> bool {
+        let is_there = self.sees(words);
+        if is_there {
+            self.next += words.split(' ').count();
+        }
+        is_there
+    }
+
+    pub fn expect(&mut self, words: &str) -> Result {
+        if self.eat(words) { Ok(()) } else { Err(self.unexpected()) }
+    }
+
+    /// Refuses these clauses by name.
+    pub fn refuse_any(&self, clauses: &[&str]) -> Result {
+        clauses.iter().find(|clause| self.sees(clause)).map_or(Ok(()), |clause| refuse(clause.to_uppercase()))
+    }
+
+    pub fn after<T>(&mut self, words: &str, read: fn(&mut Self) -> Result<T>) -> Result<Option<T>> {
+        if self.eat(words) { read(self).map(Some) } else { Ok(None) }
+    }
+
+    pub fn separated<T>(&mut self, separator: &str, read: fn(&mut Self) -> Result<T>) -> Result<Vec<T>> {
+        let mut items = vec![read(self)?];
+        while self.eat(separator) {
+            items.push(read(self)?);
+        }
+        Ok(items)
+    }
+
+    pub fn list_after<T>(&mut self, words: &str, read: fn(&mut Self) -> Result<T>) -> Result<Vec<T>> {
+        if self.eat(words) { self.separated(",", read) } else { Ok(Vec::new()) }
+    }
+
+    pub fn enclosed<T>(&mut self, read: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
+        self.expect("(")?;
+        let inner = read(self)?;
+        self.expect(")")?;
+        Ok(inner)
+    }
+
+    pub fn enclosed_list<T>(&mut self, read: fn(&mut Self) -> Result<T>) -> Result<Vec<T>> {
+        self.enclosed(|parser| parser.separated(",", read))
+    }
+
+    pub fn sees_identifier(&self) -> bool {
+        self.kind(0) == Some(Kind::Quoted) || (self.kind(0) == Some(Kind::Word) && !is_reserved(self.peek(0)))
+    }
+
+    pub fn identifier(&mut self) -> Result<String> {
+        if self.sees_identifier() { Ok(self.take()) } else { Err(self.unexpected()) }
+    }
+
+    /// A name where key words are allowed, too.
+    pub fn label(&mut self) -> Result<String> {
+        if matches!(self.kind(0), Some(Kind::Word | Kind::Quoted)) { Ok(self.take()) } else { Err(self.unexpected()) }
+    }
+
+    pub fn name(&mut self) -> Result<Name> {
+        let mut name = Name { at: self.position(), parts: vec![self.identifier()?] };
+        while !self.sees(". *") && self.eat(".") {
+            name.parts.push(self.label()?);
+        }
+        Ok(name)
+    }
+
+    pub fn column_names(&mut self) -> Result<Vec<String>> {
+        if self.sees("(") { self.enclosed_list(Self::identifier) } else { Ok(Vec::new()) }
+    }
+
+    pub fn integer(&mut self) -> Result<i32> {
+        let sign = if self.eat("-") { -1 } else { 1 };
+        let number = self.tokens.get(self.next).filter(|token| token.kind == Kind::Number);
+        let number = number.and_then(|token| token.text.parse::<i32>().ok()).ok_or_else(|| self.unexpected())?;
+        self.next += 1;
+        Ok(sign * number)
+    }
+
+    pub fn type_name(&mut self) -> Result<TypeName> {
+        let spelled = SPELLINGS.iter().find(|(words, _)| self.eat(words)).map(|(_, name)| *name);
+        let mut name = match spelled {
+            Some(name) => name.to_owned(),
+            None => self.name()?.last().to_owned(),
+        };
+        let mut modifiers = if self.sees("(") { self.enclosed_list(Self::integer)? } else { Vec::new() };
+        match spelled {
+            Some("bpchar") if modifiers.is_empty() => modifiers.push(1),
+            Some("float8") if modifiers.pop().is_some_and(|bits| bits <= 24) => name = "float4".into(),
+            Some("time" | "timestamp") if !self.eat("without time zone") && self.eat("with time zone") => name += "tz",
+            _ => {}
+        }
+        let mut is_array = self.eat("array");
+        while self.eat("[") {
+            self.next += usize::from(self.kind(0) == Some(Kind::Number));
+            self.expect("]")?;
+            is_array = true;
+        }
+        Ok(TypeName { name, modifiers, is_array })
+    }
+}
+
+/// The standard's names of types, the longer first.
+const SPELLINGS: [(&str, &str); 18] = [
+    ("bigint", "int8"),
+    ("bit varying", "varbit"),
+    ("boolean", "bool"),
+    ("char varying", "varchar"),
+    ("char", "bpchar"),
+    ("character varying", "varchar"),
+    ("character", "bpchar"),
+    ("dec", "numeric"),
+    ("decimal", "numeric"),
+    ("double precision", "float8"),
+    ("float", "float8"),
+    ("int", "int4"),
+    ("integer", "int4"),
+    ("nchar", "bpchar"),
+    ("real", "float4"),
+    ("smallint", "int2"),
+    ("time", "time"),
+    ("timestamp", "timestamp"),
+];

@@ -1,0 +1,229 @@
+//! What operators stand between: constants, names, calls, and the standard's functions with a syntax of their own.
+
+use super::expression::{Level, call};
+use super::lexer::Kind;
+use super::parser::Parser;
+use super::{Call, Frame, Name, Term, Window};
+use crate::console::error::Result;
+use crate::console::sql::errors::{fail, refuse};
+
+impl Parser<'_> {
+    pub fn primary(&mut self) -> Result<Term> {
+        match self.kind(0) {
+            Some(Kind::Number) => Ok(Term::Number(self.take())),
+            Some(Kind::String) => Ok(Term::String(self.take())),
+            Some(Kind::Parameter) => match self.take().parse::<u16>() {
+                Ok(number @ 1..) => Ok(Term::Parameter(usize::from(number) - 1)),
+                _ => fail("42P02", "parameters are $1 to $65535"),
+            },
+            Some(Kind::Word) => self.key_word()?.map_or_else(|| self.named(), Ok),
+            Some(Kind::Quoted) => self.named(),
+            _ if self.eat("*") => Ok(Term::Star(Name { parts: Vec::new(), at: self.position() })),
+            _ => self.in_parentheses(),
+        }
+    }
+
+    pub fn in_parentheses(&mut self) -> Result<Term> {
+        self.enclosed(|parser| {
+            if parser.sees_query() {
+                return Ok(Term::Subquery(Box::new(parser.query()?)));
+            }
+            match <[Term; 1]>::try_from(parser.separated(",", Self::term)?) {
+                Ok([Term::Subquery(first)]) => Ok(Term::Subquery(Box::new(parser.query_from(*first)?))),
+                Ok([term]) => Ok(term),
+                Err(terms) => Ok(Term::Row(terms)),
+            }
+        })
+    }
+
+    fn key_word(&mut self) -> Result<Option<Term>> {
+        let (word, is_called) = (self.take(), self.sees("("));
+        Ok(Some(match word.as_str() {
+            "null" => Term::Null,
+            "true" | "false" => Term::Bool(word == "true"),
+            "default" => Term::Default,
+            "case" => self.case()?,
+            "current_catalog" | "current_date" | "current_role" | "current_schema" | "current_time"
+            | "current_timestamp" | "current_user" | "localtime" | "localtimestamp" | "session_user" | "user"
+                if !is_called =>
+            {
+                call(&word, Vec::new())
+            }
+            "left" | "right" | "current_schema" | "current_timestamp" | "localtimestamp" if is_called => {
+                Term::Call(Box::new(self.call(word)?))
+            }
+            "array" if is_called => Term::ArrayOf(Box::new(self.enclosed(Self::query)?)),
+            "array" => self.array()?,
+            "exists" if is_called => Term::Exists(Box::new(self.enclosed(Self::query)?)),
+            "row" if is_called => Term::Row(self.enclosed_list(Self::term)?),
+            "cast" => self.enclosed(Self::cast)?,
+            "extract" if is_called => self.enclosed(Self::extract)?,
+            "position" if is_called => self.enclosed(Self::position_in)?,
+            "substring" if is_called => self.enclosed(Self::substring)?,
+            "trim" if is_called => self.enclosed(Self::trim)?,
+            _ => {
+                self.next -= 1;
+                return Ok(None);
+            }
+        }))
+    }
+
+    fn named(&mut self) -> Result<Term> {
+        if let Some(constant) = self.typed_constant()? {
+            return Ok(constant);
+        }
+        let name = self.name()?;
+        if self.sees("(") {
+            return Ok(Term::Call(Box::new(self.call_of(&name)?)));
+        }
+        Ok(if self.eat(". *") { Term::Star(name) } else { Term::Column(name) })
+    }
+
+    /// `date '2026-01-01'`.
+    fn typed_constant(&mut self) -> Result<Option<Term>> {
+        let start = self.next;
+        let Some(mut type_name) = self.type_name().ok().filter(|_| self.kind(0) == Some(Kind::String)) else {
+            self.next = start;
+            return Ok(None);
+        };
+        let mut text = self.take();
+        if type_name.name == "bpchar" && self.next == start + 2 {
+            type_name.modifiers.clear();
+        }
+        if type_name.name == "interval"
+            && matches!(self.peek(0), "year" | "month" | "day" | "hour" | "minute" | "second")
+        {
+            if text.trim().parse::<i32>().is_err() || self.peek(1) == "to" {
+                return refuse("fields behind an interval, but for one behind a whole number");
+            }
+            text = format!("{text} {}", self.take());
+        }
+        Ok(Some(Term::Cast(Box::new(Term::String(text)), type_name)))
+    }
+
+    pub fn call_of(&mut self, name: &Name) -> Result<Call> {
+        let is_known_schema = matches!(name.qualifier(), None | Some("pg_catalog" | "information_schema"));
+        self.call(if is_known_schema { name.last().to_owned() } else { name.to_string() })
+    }
+
+    fn call(&mut self, name: String) -> Result<Call> {
+        self.expect("(")?;
+        let mut call = Call { name, is_distinct: !self.eat("all") && self.eat("distinct"), ..Call::default() };
+        self.refuse_any(&["variadic"])?;
+        if !self.sees(")") {
+            call.arguments = self.separated(",", Self::term)?;
+            call.order = self.list_after("order by", Self::order)?;
+        }
+        self.expect(")")?;
+        if call.order.is_empty() && self.eat("within group") {
+            call.order = self.enclosed(|parser| parser.list_after("order by", Self::order))?;
+            call.is_within_group = true;
+        }
+        if self.eat("filter ( where") {
+            call.filter = Some(self.term()?);
+            self.expect(")")?;
+        }
+        call.over = self.after("over", Self::window)?;
+        Ok(call)
+    }
+
+    pub fn window(&mut self) -> Result<Window> {
+        if !self.sees("(") {
+            return Ok(Window { base: Some(self.identifier()?), ..Window::default() });
+        }
+        self.enclosed(|parser| {
+            let has_base =
+                parser.sees_identifier() && !matches!(parser.peek(0), "partition" | "rows" | "range" | "groups");
+            let base = has_base.then(|| parser.take());
+            let partition = parser.list_after("partition by", Self::term)?;
+            let order = parser.list_after("order by", Self::order)?;
+            let frame = if matches!(parser.peek(0), "rows" | "range") { Some(parser.frame()?) } else { None };
+            parser.refuse_any(&["groups", "exclude"])?;
+            Ok(Window { base, partition, order, frame })
+        })
+    }
+
+    fn frame(&mut self) -> Result<Frame> {
+        let with_peers = self.take() == "range";
+        let is_between = self.eat("between");
+        let start = self.frame_bound("unbounded preceding", with_peers)?;
+        let end = match is_between {
+            true => self.expect("and").and_then(|()| self.frame_bound("unbounded following", with_peers))?,
+            false => Some(0),
+        };
+        Ok(Frame { with_peers, start, end })
+    }
+
+    fn frame_bound(&mut self, unbounded: &str, with_peers: bool) -> Result<Option<i64>> {
+        if self.eat(unbounded) {
+            return Ok(None);
+        }
+        if self.eat("current row") {
+            return Ok(Some(0));
+        }
+        if with_peers || self.kind(0) != Some(Kind::Number) {
+            return refuse("distances in a window's frame, but for numbers behind ROWS");
+        }
+        let rows = i64::from(self.integer()?);
+        if self.eat("preceding") { Ok(Some(-rows)) } else { self.expect("following").map(|()| Some(rows)) }
+    }
+
+    fn case(&mut self) -> Result<Term> {
+        let operand = if self.sees("when") { None } else { Some(Box::new(self.term()?)) };
+        self.expect("when")?;
+        let branches = self.separated("when", |parser| {
+            let condition = parser.term()?;
+            parser.expect("then")?;
+            Ok([condition, parser.term()?])
+        })?;
+        let otherwise = self.after("else", Self::term)?.map(Box::new);
+        self.expect("end")?;
+        Ok(Term::Case { operand, branches, otherwise })
+    }
+
+    fn array(&mut self) -> Result<Term> {
+        if self.eat("[ ]") {
+            return Ok(Term::Array(Vec::new()));
+        }
+        if self.sees("[ [") {
+            return refuse("arrays of several dimensions");
+        }
+        let elements = self.list_after("[", Self::term)?;
+        self.expect("]").map(|()| Term::Array(elements))
+    }
+
+    fn cast(&mut self) -> Result<Term> {
+        let operand = self.term()?;
+        self.expect("as")?;
+        Ok(Term::Cast(Box::new(operand), self.type_name()?))
+    }
+
+    fn extract(&mut self) -> Result<Term> {
+        let field = if self.kind(0) == Some(Kind::String) { self.take() } else { self.label()? };
+        self.expect("from")?;
+        Ok(call("extract", vec![Term::String(field), self.term()?]))
+    }
+
+    fn position_in(&mut self) -> Result<Term> {
+        let part = self.term_above(Level::Pattern)?;
+        self.expect("in")?;
+        Ok(call("position", vec![self.term()?, part]))
+    }
+
+    fn substring(&mut self) -> Result<Term> {
+        let mut arguments = self.separated(",", Self::term)?;
+        let (from, length) = (self.after("from", Self::term)?, self.after("for", Self::term)?);
+        arguments.extend(from.or_else(|| length.is_some().then(|| Term::Number("1".into()))));
+        arguments.extend(length);
+        Ok(call("substring", arguments))
+    }
+
+    fn trim(&mut self) -> Result<Term> {
+        let sides = [("leading", "ltrim"), ("trailing", "rtrim"), ("both", "btrim")];
+        let name = sides.iter().find(|(side, _)| self.eat(side)).map_or("btrim", |(_, name)| name);
+        let first = if self.sees("from") { Vec::new() } else { self.separated(",", Self::term)? };
+        let mut arguments = self.list_after("from", Self::term)?;
+        arguments.extend(first);
+        Ok(call(name, arguments))
+    }
+}

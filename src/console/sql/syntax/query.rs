@@ -1,0 +1,233 @@
+//! `SELECT`, `VALUES`, and what combines them.
+
+use super::lexer::Kind;
+use super::parser::Parser;
+use super::{Alias, Body, Common, JoinKind, JoinOn, Name, Order, Query, Select, SetOperation, Source, Target, Term};
+use crate::console::error::Result;
+use crate::console::sql::errors::refuse;
+use std::sync::Arc;
+
+impl Query {
+    fn of(body: Body) -> Self {
+        Self { with: Vec::new(), body, order: Vec::new(), limit: None, offset: None }
+    }
+
+    /// Whether it is its body and nothing more.
+    pub fn is_bare(&self) -> bool {
+        self.with.is_empty() && self.order.is_empty() && self.limit.is_none() && self.offset.is_none()
+    }
+
+    /// Itself in a form that can take more clauses.
+    fn bare(self) -> Self {
+        if self.is_bare() { self } else { Self::of(Body::Nested(Box::new(self))) }
+    }
+}
+
+impl Parser<'_> {
+    pub fn sees_query(&self) -> bool {
+        matches!(self.peek(0), "select" | "with" | "table") || self.sees("values (")
+    }
+
+    pub fn query(&mut self) -> Result<Query> {
+        let with = self.nested(Self::with)?;
+        self.query_with(with)
+    }
+
+    pub fn query_with(&mut self, with: Vec<Arc<Common>>) -> Result<Query> {
+        self.nested(|parser| {
+            let first = parser.operand()?;
+            let query = parser.query_from(first)?;
+            Ok(match (with.is_empty(), query.with.is_empty()) {
+                (true, _) => query,
+                (false, true) => Query { with, ..query },
+                (false, false) => Query { with, ..query.bare() },
+            })
+        })
+    }
+
+    pub fn with(&mut self) -> Result<Vec<Arc<Common>>> {
+        let is_recursive = self.sees("with recursive");
+        let commons = self.list_after(if is_recursive { "with recursive" } else { "with" }, |parser| {
+            let alias = Alias { name: parser.identifier()?, columns: parser.column_names()? };
+            parser.expect("as")?;
+            let _hint = parser.eat("materialized") || parser.eat("not materialized");
+            if matches!(parser.peek(1), "insert" | "update" | "delete") {
+                return refuse("writes in WITH");
+            }
+            Ok((alias, parser.enclosed(Self::query)?))
+        })?;
+        Ok(commons.into_iter().map(|(alias, query)| Arc::new(Common { alias, query, is_recursive })).collect())
+    }
+
+    /// The rest of a query whose first operand was read.
+    pub fn query_from(&mut self, first: Query) -> Result<Query> {
+        let mut query = self.intersections(first)?;
+        while matches!(self.peek(0), "union" | "except") {
+            let operation = if self.take() == "union" { SetOperation::Union } else { SetOperation::Except };
+            let all = !self.eat("distinct") && self.eat("all");
+            let right = self.nested(|parser| parser.operand().and_then(|first| parser.intersections(first)))?;
+            query = Query::of(Body::Set { operation, all, sides: Box::new([query, right]) });
+            self.grow()?;
+        }
+        if matches!(self.peek(0), "order" | "limit" | "offset" | "fetch") {
+            query = query.bare();
+            query.order = self.list_after("order by", Self::order)?;
+            self.limits(&mut query)?;
+        }
+        self.refuse_any(&["for update", "for share", "for no key update", "for key share"])?;
+        Ok(query)
+    }
+
+    fn intersections(&mut self, mut query: Query) -> Result<Query> {
+        while self.eat("intersect") {
+            let all = !self.eat("distinct") && self.eat("all");
+            let sides = Box::new([query, self.nested(Self::operand)?]);
+            query = Query::of(Body::Set { operation: SetOperation::Intersect, all, sides });
+            self.grow()?;
+        }
+        Ok(query)
+    }
+
+    fn limits(&mut self, query: &mut Query) -> Result {
+        loop {
+            if query.limit.is_none() && self.eat("limit") {
+                query.limit = Some(if self.eat("all") { Term::Null } else { self.term()? });
+            } else if query.limit.is_none() && (self.eat("fetch first") || self.eat("fetch next")) {
+                let is_one = matches!(self.peek(0), "row" | "rows");
+                query.limit = Some(if is_one { Term::Number("1".into()) } else { self.term()? });
+                let _noise = self.eat("row") || self.eat("rows");
+                self.refuse_any(&["with ties"])?;
+                self.expect("only")?;
+            } else if query.offset.is_none() && self.eat("offset") {
+                query.offset = Some(self.term()?);
+                let _noise = self.eat("row") || self.eat("rows");
+            } else {
+                return Ok(());
+            }
+        }
+    }
+
+    pub fn order(&mut self) -> Result<Order> {
+        let term = self.term()?;
+        self.refuse_any(&["using"])?;
+        let descending = !self.eat("asc") && self.eat("desc");
+        let nulls_first = self.eat("nulls first") || (!self.eat("nulls last") && descending);
+        Ok(Order { term, descending, nulls_first })
+    }
+
+    fn operand(&mut self) -> Result<Query> {
+        let select = if self.eat("select") {
+            self.select()?
+        } else if self.eat("table") {
+            let all = Target { term: Term::Star(Name { parts: Vec::new(), at: 0 }), alias: None };
+            Select { targets: vec![all], from: Some(Source::Table(self.name()?, None)), ..Select::default() }
+        } else if self.eat("values") {
+            return Ok(Query::of(Body::Values(self.separated(",", |parser| parser.enclosed_list(Self::term))?)));
+        } else {
+            return self.enclosed(Self::query);
+        };
+        Ok(Query::of(Body::Select(Box::new(select))))
+    }
+
+    fn select(&mut self) -> Result<Select> {
+        let mut select = Select::default();
+        if !self.eat("all") && self.eat("distinct") {
+            select.distinct = Some(if self.eat("on") { self.enclosed_list(Self::term)? } else { Vec::new() });
+        }
+        if self.kind(0).is_some() && !matches!(self.peek(0), "from" | "where" | ")" | ";") {
+            select.targets = self.separated(",", Self::target)?;
+        }
+        self.refuse_any(&["into"])?;
+        select.from = self.after("from", Self::sources)?;
+        select.filter = self.after("where", Self::term)?;
+        select.group = self.list_after("group by", |parser| {
+            parser.refuse_any(&["rollup (", "cube (", "grouping sets", "( )"])?;
+            parser.term()
+        })?;
+        select.having = self.after("having", Self::term)?;
+        select.windows = self.list_after("window", |parser| {
+            let name = parser.identifier()?;
+            parser.expect("as")?;
+            Ok((name, Arc::new(parser.window()?)))
+        })?;
+        Ok(select)
+    }
+
+    /// `of` is also a name, which no time follows.
+    pub fn sees_as_of(&self) -> bool {
+        let is_time = match self.kind(2) {
+            Some(Kind::Word) => !super::words::is_reserved(self.peek(2)) || self.peek(2).starts_with("current_"),
+            Some(Kind::Punctuation) => self.peek(2) == "(",
+            kind => kind.is_some(),
+        };
+        is_time && self.sees("as of")
+    }
+
+    pub fn target(&mut self) -> Result<Target> {
+        let term = self.term()?;
+        let is_named = !self.sees_as_of() && (self.eat("as") || self.sees_identifier());
+        Ok(Target { term, alias: if is_named { Some(self.label()?) } else { None } })
+    }
+
+    pub fn sources(&mut self) -> Result<Source> {
+        let mut left = self.nested(Self::joined)?;
+        while self.eat(",") {
+            let sides = Box::new([left, self.nested(Self::joined)?]);
+            left = Source::Join { kind: JoinKind::Inner, sides, on: JoinOn::Nothing };
+            self.grow()?;
+        }
+        Ok(left)
+    }
+
+    fn joined(&mut self) -> Result<Source> {
+        let mut left = self.source()?;
+        while matches!(self.peek(0), "join" | "inner" | "left" | "right" | "full" | "cross" | "natural") {
+            let (is_cross, is_natural) = (self.eat("cross"), self.eat("natural"));
+            let kinds = [("left", JoinKind::Left), ("right", JoinKind::Right), ("full", JoinKind::Full)];
+            let kind = kinds.iter().find(|(word, _)| self.eat(word)).map_or(JoinKind::Inner, |(_, kind)| *kind);
+            self.eat(if kind == JoinKind::Inner { "inner" } else { "outer" });
+            self.expect("join")?;
+            let right = self.nested(if is_cross || is_natural { Self::source } else { Self::joined })?;
+            let on = match (is_cross, is_natural) {
+                (true, _) => JoinOn::Nothing,
+                (_, true) => JoinOn::Natural,
+                _ if self.eat("using") => JoinOn::Using(self.enclosed_list(Self::identifier)?),
+                _ => JoinOn::Condition(self.expect("on").and_then(|()| self.term())?),
+            };
+            left = Source::Join { kind, sides: Box::new([left, right]), on };
+            self.grow()?;
+        }
+        Ok(left)
+    }
+
+    fn source(&mut self) -> Result<Source> {
+        let is_lateral = self.eat("lateral");
+        if self.eat("(") {
+            let query = match self.sees_query() {
+                true => self.query()?,
+                false => match self.nested(Self::joined)? {
+                    Source::Query { query, alias: None, .. } => self.query_from(*query)?,
+                    join => return self.expect(")").map(|()| join),
+                },
+            };
+            self.expect(")")?;
+            return Ok(Source::Query { query: Box::new(query), alias: self.alias()?, is_lateral });
+        }
+        self.eat("only");
+        let name = self.name()?;
+        if self.sees("(") {
+            let call = Box::new(self.call_of(&name)?);
+            return Ok(Source::Function { call, with_ordinality: self.eat("with ordinality"), alias: self.alias()? });
+        }
+        let alias = self.alias()?;
+        self.refuse_any(&["tablesample"])?;
+        Ok(Source::Table(name, alias))
+    }
+
+    fn alias(&mut self) -> Result<Option<Alias>> {
+        if self.sees_as_of() || !(self.eat("as") || self.sees_identifier()) {
+            return Ok(None);
+        }
+        Ok(Some(Alias { name: self.identifier()?, columns: self.column_names()? }))
+    }
+}

@@ -1,0 +1,147 @@
+//! Whole statements: writes, and definitions of tables.
+
+use super::expression::Level;
+use super::parser::Parser;
+use super::words::COMMANDS;
+use super::{Action, ColumnDefinition, Common, Conflict, Definition, Statement, Term, Write};
+use crate::console::error::Result;
+use crate::console::sql::errors::{fail, refuse};
+use std::sync::Arc;
+
+const CONSTRAINTS: [&str; 5] = ["unique", "check", "foreign key", "references", "exclude using"];
+
+impl Parser<'_> {
+    pub fn statement(&mut self) -> Result<Statement> {
+        if self.eat("create table") {
+            return self.create().map(Statement::Definition);
+        }
+        if self.eat("drop table") {
+            let (if_exists, tables) = (self.eat("if exists"), self.separated(",", Self::name)?);
+            let _nothing_depends = self.eat("cascade") || self.eat("restrict");
+            return Ok(Statement::Definition(Definition::Drop { tables, if_exists }));
+        }
+        if COMMANDS.contains(&self.peek(0)) {
+            let object = if matches!(self.peek(0), "create" | "drop" | "alter") { self.peek(1) } else { "" };
+            return refuse(format!("{} {object}", self.peek(0)).trim_end().to_uppercase());
+        }
+        let with = self.with()?;
+        if matches!(self.peek(0), "insert" | "update" | "delete" | "truncate") {
+            return Ok(Statement::Write(Box::new(self.write(with)?)));
+        }
+        let query = Box::new(self.query_with(with)?);
+        Ok(Statement::Query { query, as_of: self.after("as of", Self::term)? })
+    }
+
+    fn write(&mut self, with: Vec<Arc<Common>>) -> Result<Write> {
+        let verb = self.take();
+        match verb.as_str() {
+            "insert" => self.expect("into")?,
+            "delete" => self.expect("from")?,
+            _ => _ = self.eat("table"),
+        }
+        self.eat("only");
+        let table = self.name()?;
+        let may_omit_as = matches!(verb.as_str(), "update" | "delete") && !self.sees("set");
+        let is_named = self.eat("as") || (may_omit_as && self.sees_identifier());
+        let alias = if is_named { Some(self.identifier()?) } else { None };
+        let action = match verb.as_str() {
+            "insert" => self.insert()?,
+            "truncate" if self.sees(",") => return refuse("TRUNCATE of several tables"),
+            "truncate" => Action::Truncate,
+            _ => Action::Change {
+                assignments: if verb == "update" { self.assignments()? } else { Vec::new() },
+                from: self.after(if verb == "update" { "from" } else { "using" }, Self::sources)?,
+                filter: self.after("where", Self::term)?,
+            },
+        };
+        Ok(Write { with, table, alias, action, returning: self.list_after("returning", Self::target)? })
+    }
+
+    fn insert(&mut self) -> Result<Action> {
+        let is_query = matches!(self.peek(1), "select" | "with" | "table" | "(") || self.sees("( values (");
+        let columns = if is_query { Vec::new() } else { self.column_names()? };
+        let rows = if self.eat("default values") { None } else { Some(Box::new(self.query()?)) };
+        Ok(Action::Insert { columns, rows, conflict: self.after("on conflict", Self::conflict)? })
+    }
+
+    fn conflict(&mut self) -> Result<Conflict> {
+        let (columns, constraint) = (self.column_names()?, self.after("on constraint", Self::identifier)?);
+        if self.eat("do nothing") {
+            return Ok(Conflict { columns, constraint, assignments: Vec::new(), filter: None });
+        }
+        if columns.is_empty() && constraint.is_none() {
+            return Err(self.error("ON CONFLICT DO UPDATE requires the key's columns or its name"));
+        }
+        self.expect("do update")?;
+        Ok(Conflict { columns, constraint, assignments: self.assignments()?, filter: self.after("where", Self::term)? })
+    }
+
+    fn assignments(&mut self) -> Result<Vec<(String, Term)>> {
+        self.expect("set")?;
+        Ok(self.separated(",", Self::assignment)?.into_iter().flatten().collect())
+    }
+
+    fn assignment(&mut self) -> Result<Vec<(String, Term)>> {
+        let is_row = self.sees("(");
+        let columns = if is_row { self.column_names()? } else { vec![self.identifier()?] };
+        if self.sees("[") {
+            return refuse("assignments to an element of an array");
+        }
+        self.expect("=")?;
+        match self.term()? {
+            term if !is_row => Ok(columns.into_iter().zip([term]).collect()),
+            Term::Row(terms) if terms.len() == columns.len() => Ok(columns.into_iter().zip(terms).collect()),
+            Term::Subquery(_) => refuse("a subquery that sets several columns"),
+            _ => Err(self.error("number of columns does not match number of values")),
+        }
+    }
+
+    fn create(&mut self) -> Result<Definition> {
+        let (if_not_exists, table) = (self.eat("if not exists"), self.name()?);
+        if self.sees("as") {
+            return refuse("CREATE TABLE AS; create the table, then INSERT … SELECT");
+        }
+        let (mut columns, mut keys) = (Vec::new(), Vec::new());
+        self.expect("(")?;
+        loop {
+            self.after("constraint", Self::identifier)?;
+            self.refuse_any(&CONSTRAINTS)?;
+            self.refuse_any(&["like"])?;
+            if self.eat("primary key") {
+                keys.push(self.enclosed_list(Self::identifier)?);
+            } else {
+                columns.push(self.column(&mut keys)?);
+            }
+            if !self.eat(",") {
+                break;
+            }
+        }
+        self.expect(")")?;
+        self.refuse_any(&["inherits", "partition by", "using", "with", "on commit", "tablespace"])?;
+        if keys.len() > 1 {
+            return fail("42P16", format!("multiple primary keys for table \"{}\" are not allowed", table.last()));
+        }
+        Ok(Definition::Create { table, columns, key: keys.concat(), if_not_exists })
+    }
+
+    fn column(&mut self, keys: &mut Vec<Vec<String>>) -> Result<ColumnDefinition> {
+        let (name, type_name) = (self.identifier()?, self.type_name()?);
+        let mut column = ColumnDefinition { name, type_name, not_null: false, default: None };
+        loop {
+            self.after("constraint", Self::identifier)?;
+            self.refuse_any(&CONSTRAINTS)?;
+            self.refuse_any(&["generated", "collate", "deferrable"])?;
+            if self.eat("primary key") {
+                keys.push(vec![column.name.clone()]);
+            } else if self.eat("not null") {
+                column.not_null = true;
+            } else if self.eat("default") {
+                let start = self.position();
+                self.term_above(Level::Is)?;
+                column.default = self.tokens.get(self.next - 1).map(|last| self.text[start..last.end].to_owned());
+            } else if !self.eat("null") {
+                return Ok(column);
+            }
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! Which type becomes which, and how.
+
+use super::array::Array;
+use super::calendar::{self, DAY, is_infinite};
+use super::interval::Interval;
+use super::numeric::Numeric;
+use super::text_form::{fitted, parse, print};
+use super::{
+    BOOL, BPCHAR, CHAR, DATE, FLOAT4, FLOAT8, INET, INT2, INT4, INT8, INTERVAL, JSON, JSONB, NAME, NUMERIC, OID,
+    REGCLASS, TEXT, TIME, TIMESTAMP, TIMESTAMPTZ, Type, UNKNOWN, VARCHAR, Value,
+};
+use crate::console::error::Result;
+use crate::console::sql::errors::{fail, refuse};
+
+/// Where a cast is made; each allows those before it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Coercion {
+    Implicit,
+    Assignment,
+    Explicit,
+}
+
+pub fn coercion(from: Type, to: Type) -> Option<Coercion> {
+    let widening = |is_wider| Some(if is_wider { Coercion::Implicit } else { Coercion::Assignment });
+    for ladder in [&[INT2, INT4, INT8, NUMERIC, FLOAT4, FLOAT8][..], &[DATE, TIMESTAMP, TIMESTAMPTZ], &[TIME, INTERVAL]]
+    {
+        let step = |ty| ladder.iter().position(|it| *it == ty);
+        if let (Some(from), Some(to)) = (step(from), step(to)) {
+            return widening(from <= to);
+        }
+    }
+    let is_oid = |ty: Type| ty == OID || ty.is_reference();
+    match (from, to) {
+        _ if from == to || from == UNKNOWN => Some(Coercion::Implicit),
+        (INT2 | INT4 | INT8 | OID, _) if is_oid(to) => Some(Coercion::Implicit),
+        (_, OID | INT4 | INT8) if is_oid(from) => widening(to == OID),
+        (TEXT | VARCHAR, REGCLASS) | (CHAR | NAME, TEXT) => Some(Coercion::Implicit),
+        (TEXT | VARCHAR | BPCHAR, TEXT | VARCHAR | BPCHAR | NAME) => Some(Coercion::Implicit),
+        (TEXT | VARCHAR | BPCHAR, CHAR) | (TIMESTAMP | TIMESTAMPTZ, TIME) | (JSON, JSONB) | (JSONB, JSON) => {
+            Some(Coercion::Assignment)
+        }
+        (INT4, BOOL) | (BOOL, INT4) | (JSONB, BOOL | INT2 | INT4 | INT8 | NUMERIC | FLOAT4 | FLOAT8) => {
+            Some(Coercion::Explicit)
+        }
+        _ if to.is_string() => Some(Coercion::Assignment),
+        _ if from.is_string() => Some(Coercion::Explicit),
+        _ => coercion(from.element()?, to.element().filter(|_| to.name().starts_with('_'))?),
+    }
+}
+
+pub fn is_implicit(from: Type, to: Type) -> bool {
+    coercion(from, to) == Some(Coercion::Implicit)
+}
+
+/// Whether every value stays as it is held.
+pub fn is_free(from: Type, to: Type) -> bool {
+    from == to
+        || matches!((from, to), (INT2, INT4 | INT8) | (INT4, INT8) | (FLOAT4, FLOAT8) | (TIMESTAMP, TIMESTAMPTZ))
+        || matches!((from, to), (TEXT | VARCHAR | NAME | CHAR, TEXT | VARCHAR | BPCHAR))
+        || (from.is_reference() && to == OID)
+}
+
+/// The type that holds the values of all these, as for the branches of `CASE`; else two that do not match.
+pub fn common(types: impl IntoIterator<Item = Type>) -> Result<Type, [Type; 2]> {
+    let mut known = types.into_iter().filter(|ty| *ty != UNKNOWN);
+    let first = known.next().unwrap_or(TEXT);
+    known.try_fold(first, |chosen, ty| match (is_implicit(chosen, ty), is_implicit(ty, chosen)) {
+        (false, false) => Err([chosen, ty]),
+        (true, false) => Ok(ty),
+        _ => Ok(chosen),
+    })
+}
+
+/// For the pairs that [`coercion`] allows, but for those that need the catalogue.
+pub fn cast(value: &Value, from: Type, to: Type) -> Result<Value> {
+    match value {
+        _ if value.is_null() || is_free(from, to) => Ok(value.clone()),
+        _ if to.is_string() => parse(to, &as_string(value, from)),
+        Value::Text(text) if from == JSONB && to != JSON => from_jsonb(text, to),
+        Value::Text(text) => match (from.element(), to.element()) {
+            (Some(old), Some(new)) if old.is_reference() || new.is_reference() => {
+                refuse(format_args!("{from} as {to}"))
+            }
+            (Some(old), Some(new)) => {
+                let array = Array::read(from, text)?;
+                let values = array.values.iter().map(|value| cast(value, old, new)).collect::<Result<_>>()?;
+                Ok(Array { element: new, lower: array.lower, values }.into())
+            }
+            _ => parse(to, text),
+        },
+        Value::Int(moment) if from.category() == 'D' => from_moment(*moment, from, to),
+        Value::Int(number) => from_integer(*number, from, to),
+        Value::Float(number) => from_float(*number, from, to),
+        Value::Numeric(number) if to.is_integer() => fitted(to, number.to_integer()?).map(Value::Int),
+        Value::Numeric(number) => parse(to, &number.to_string()),
+        Value::Interval(interval) => Ok(interval.micros.rem_euclid(DAY).into()),
+        Value::Bool(_) | Value::Null => Ok(i64::from(value.is_true()).into()),
+    }
+}
+
+fn as_string(value: &Value, from: Type) -> String {
+    let text = print(from, value);
+    match from {
+        BOOL => value.is_true().to_string(),
+        BPCHAR => text.trim_end_matches(' ').to_owned(),
+        INET if !text.contains('/') => format!("{text}/{}", if text.contains(':') { 128 } else { 32 }),
+        _ => text.into_owned(),
+    }
+}
+
+fn from_jsonb(text: &str, to: Type) -> Result<Value> {
+    match (text, to) {
+        ("true" | "false", BOOL) => Ok((text == "true").into()),
+        _ if to != BOOL && text.ends_with(|last: char| last.is_ascii_digit()) => {
+            cast(&Numeric::parse(text)?.into(), NUMERIC, to)
+        }
+        _ => fail("22023", format!("cannot cast this jsonb value to type {to}")),
+    }
+}
+
+fn from_moment(moment: i64, from: Type, to: Type) -> Result<Value> {
+    Ok(match (from, to) {
+        (_, TIME) if is_infinite(moment) => Value::Null,
+        _ if is_infinite(moment) => moment.into(),
+        (DATE, _) => calendar::timestamp(moment, 0)?.into(),
+        (_, DATE) => moment.div_euclid(DAY).into(),
+        (_, TIME) => moment.rem_euclid(DAY).into(),
+        (_, INTERVAL) => Interval { micros: moment, ..Interval::default() }.into(),
+        _ => moment.into(),
+    })
+}
+
+fn from_integer(number: i64, from: Type, to: Type) -> Result<Value> {
+    Ok(match to {
+        BOOL => (number != 0).into(),
+        NUMERIC => Numeric::whole(number).into(),
+        FLOAT4 => f64::from(number as f32).into(),
+        FLOAT8 => (number as f64).into(),
+        // Between `oid` and `int4` the bits are kept.
+        INT4 if !from.is_integer() => i64::from(number as i32).into(),
+        _ if !to.is_integer() && from != INT8 => i64::from(number as u32).into(),
+        _ => fitted(to, Some(number))?.into(),
+    })
+}
+
+fn from_float(number: f64, from: Type, to: Type) -> Result<Value> {
+    match to {
+        FLOAT4 => checked_float(to, number, number.is_finite(), number != 0.0),
+        NUMERIC => {
+            let decimals = if from == FLOAT4 { 5 } else { 14 };
+            Ok(Numeric::parse(&format!("{number:.decimals$e}"))?.trimmed()?.into())
+        }
+        _ => {
+            let whole = (!number.is_nan()).then(|| number.round_ties_even() as i128);
+            fitted(to, whole.and_then(|whole| whole.try_into().ok())).map(Value::Int)
+        }
+    }
+}
+
+/// A result in the precision of its type. It is an error where it has become infinite or zero only for lack of range.
+pub fn checked_float(ty: Type, number: f64, is_finite: bool, is_not_zero: bool) -> Result<Value> {
+    match if ty == FLOAT4 { f64::from(number as f32) } else { number } {
+        number if number.is_infinite() && is_finite => fail("22003", "value out of range: overflow"),
+        number if number == 0.0 && is_not_zero => fail("22003", "value out of range: underflow"),
+        number => Ok(number.into()),
+    }
+}

@@ -1,0 +1,181 @@
+//! PostgreSQL's types: their values, text forms, order and casts.
+
+pub mod array;
+pub mod calendar;
+pub mod cast;
+pub mod interval;
+pub mod json;
+pub mod modifier;
+pub mod numeric;
+pub mod order;
+pub mod text_form;
+mod value;
+
+use rustc_hash::FxHashMap;
+use std::sync::LazyLock;
+use tokio_postgres::types::{Kind, Type as Builtin};
+pub use value::Value;
+
+/// A type, by PostgreSQL's number of it.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct Type(pub u32);
+
+pub const BOOL: Type = Type(16);
+pub const BYTEA: Type = Type(17);
+pub const CHAR: Type = Type(18);
+pub const NAME: Type = Type(19);
+pub const INT8: Type = Type(20);
+pub const INT2: Type = Type(21);
+pub const INT2VECTOR: Type = Type(22);
+pub const INT4: Type = Type(23);
+pub const REGPROC: Type = Type(24);
+pub const TEXT: Type = Type(25);
+pub const OID: Type = Type(26);
+pub const OIDVECTOR: Type = Type(30);
+pub const JSON: Type = Type(114);
+pub const FLOAT4: Type = Type(700);
+pub const FLOAT8: Type = Type(701);
+/// Of a constant in quotes or a parameter, until its place gives it a type.
+pub const UNKNOWN: Type = Type(705);
+pub const INET: Type = Type(869);
+pub const BPCHAR: Type = Type(1042);
+pub const VARCHAR: Type = Type(1043);
+pub const DATE: Type = Type(1082);
+pub const TIME: Type = Type(1083);
+pub const TIMESTAMP: Type = Type(1114);
+pub const TIMESTAMPTZ: Type = Type(1184);
+pub const INTERVAL: Type = Type(1186);
+pub const NUMERIC: Type = Type(1700);
+pub const REGCLASS: Type = Type(2205);
+pub const REGTYPE: Type = Type(2206);
+pub const RECORD: Type = Type(2249);
+pub const ANY: Type = Type(2276);
+pub const ANYARRAY: Type = Type(2277);
+pub const ANYELEMENT: Type = Type(2283);
+pub const ANYNONARRAY: Type = Type(2776);
+pub const UUID: Type = Type(2950);
+pub const JSONB: Type = Type(3802);
+pub const REGNAMESPACE: Type = Type(4089);
+pub const REGROLE: Type = Type(4096);
+/// Any type that a source has defined itself. Clients are told `text`.
+pub const FOREIGN: Type = Type(0);
+
+/// Above the numbers of all types that PostgreSQL brings.
+const BUILTIN_END: u32 = 7_000;
+
+struct Known {
+    all: Vec<Builtin>,
+    by_name: FxHashMap<String, Type>,
+}
+
+static KNOWN: LazyLock<Known> = LazyLock::new(|| {
+    let all: Vec<_> = (0..BUILTIN_END).filter_map(Builtin::from_oid).collect();
+    Known { by_name: all.iter().map(|it| (it.name().to_owned(), Type(it.oid()))).collect(), all }
+});
+
+/// How the values of a type are held in a column of Arrow's.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Storage {
+    Bool,
+    Int,
+    Float,
+    /// As PostgreSQL prints them. So `numeric` keeps every digit and each value's own scale.
+    Text,
+}
+
+impl Type {
+    pub fn named(name: &str) -> Option<Self> {
+        KNOWN.by_name.get(name).copied()
+    }
+
+    pub fn all() -> impl Iterator<Item = Self> {
+        KNOWN.all.iter().map(|it| Self(it.oid()))
+    }
+
+    pub fn name(self) -> &'static str {
+        let found = KNOWN.all.binary_search_by_key(&self.0, Builtin::oid);
+        found.map_or("user-defined", |index| KNOWN.all[index].name())
+    }
+
+    pub fn element(self) -> Option<Self> {
+        match Builtin::from_oid(self.0)?.kind() {
+            Kind::Array(element) => Some(Self(element.oid())),
+            _ => None,
+        }
+    }
+
+    pub fn array(self) -> Option<Self> {
+        Self::named(&format!("_{}", self.name()))
+    }
+
+    pub fn for_clients(self) -> u32 {
+        if matches!(self, FOREIGN | UNKNOWN) { TEXT.0 } else { self.0 }
+    }
+
+    pub fn is_integer(self) -> bool {
+        matches!(self, INT2 | INT4 | INT8)
+    }
+
+    pub fn is_string(self) -> bool {
+        matches!(self, TEXT | VARCHAR | BPCHAR | NAME)
+    }
+
+    /// A number of the catalogue that is read and printed as a name.
+    pub fn is_reference(self) -> bool {
+        matches!(self, REGPROC | REGCLASS | REGTYPE | REGNAMESPACE | REGROLE)
+    }
+
+    pub fn storage(self) -> Storage {
+        match self {
+            BOOL => Storage::Bool,
+            INT2 | INT4 | INT8 | OID | DATE | TIME | TIMESTAMP | TIMESTAMPTZ => Storage::Int,
+            FLOAT4 | FLOAT8 => Storage::Float,
+            _ if self.is_reference() => Storage::Int,
+            _ => Storage::Text,
+        }
+    }
+
+    /// `pg_type.typcategory`.
+    pub fn category(self) -> char {
+        match self {
+            BOOL => 'B',
+            INT2 | INT4 | INT8 | OID | FLOAT4 | FLOAT8 | NUMERIC => 'N',
+            DATE | TIME | TIMESTAMP | TIMESTAMPTZ => 'D',
+            INTERVAL => 'T',
+            CHAR => 'Z',
+            UNKNOWN => 'X',
+            _ if self.is_reference() => 'N',
+            _ if self.is_string() => 'S',
+            _ => match Builtin::from_oid(self.0).as_ref().map(Builtin::kind) {
+                Some(Kind::Array(_)) => 'A',
+                Some(Kind::Pseudo) => 'P',
+                Some(Kind::Range(_) | Kind::Multirange(_)) => 'R',
+                _ => 'U',
+            },
+        }
+    }
+
+    /// Whether others of its category are cast to it in case of doubt.
+    pub fn is_preferred(self) -> bool {
+        matches!(self, BOOL | TEXT | OID | FLOAT8 | TIMESTAMPTZ | INTERVAL)
+    }
+
+    /// `pg_type.typlen`.
+    pub fn bytes(self) -> i32 {
+        match self {
+            BOOL | CHAR => 1,
+            INT2 => 2,
+            INT8 | FLOAT8 | TIME | TIMESTAMP | TIMESTAMPTZ => 8,
+            INTERVAL | UUID => 16,
+            NAME => 64,
+            _ if self.storage() == Storage::Text => -1,
+            _ => 4,
+        }
+    }
+}
+
+impl std::fmt::Display for Type {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.write_str(&modifier::spelled(*self, -1))
+    }
+}

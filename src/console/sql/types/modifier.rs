@@ -1,0 +1,130 @@
+//! What stands in parentheses behind a type's name, as the one number that PostgreSQL makes of it; -1 is none.
+
+use super::array::Array;
+use super::calendar::is_infinite;
+use super::numeric::{Numeric, Rounding};
+use super::{
+    BOOL, BPCHAR, CHAR, FLOAT4, FLOAT8, FOREIGN, INT2, INT4, INT8, NUMERIC, TIME, TIMESTAMP, TIMESTAMPTZ, Type,
+    VARCHAR, Value,
+};
+use crate::console::error::{Result, SqlError};
+use crate::console::sql::errors::{fail, refuse};
+use crate::console::sql::syntax::{TypeName, parse_type};
+
+/// PostgreSQL's bound on the length of `varchar` and `char`.
+const LENGTH_MAX: i32 = 10_485_760;
+
+pub fn resolve(name: &TypeName) -> Result<(Type, i32)> {
+    let unknown = || SqlError::new("42704", format!("type \"{}\" does not exist", name.name));
+    let ty = Type::named(&name.name).ok_or_else(unknown)?;
+    let modifier = match (ty, name.modifiers.as_slice()) {
+        (_, []) => -1,
+        (VARCHAR | BPCHAR, [length @ 1..=LENGTH_MAX]) => length + 4,
+        (NUMERIC, [precision @ 1..=1_000]) => (precision << 16) + 4,
+        (NUMERIC, [precision @ 1..=1_000, scale @ -1_000..=1_000]) => (precision << 16 | scale & 0x7ff) + 4,
+        (TIME | TIMESTAMP | TIMESTAMPTZ, [digits @ (0..)]) => *digits.min(&6),
+        (VARCHAR | BPCHAR | NUMERIC, _) => return fail("22023", format!("invalid modifier for type {ty}")),
+        _ => return refuse(format_args!("a modifier for type {ty}")),
+    };
+    Ok((if name.is_array { ty.array().ok_or_else(unknown)? } else { ty }, modifier))
+}
+
+/// The type of a table's column: `int8`, `_text`, `numeric(12,2)`.
+pub fn of_column(type_name: &str) -> (Type, i32) {
+    if !type_name.contains('(') {
+        // Those whose values are names mean nothing outside of their server.
+        return (
+            Type::named(type_name).filter(|ty| !ty.element().unwrap_or(*ty).is_reference()).unwrap_or(FOREIGN),
+            -1,
+        );
+    }
+    let element = type_name.strip_prefix('_');
+    let name = parse_type(element.unwrap_or(type_name));
+    name.and_then(|name| resolve(&TypeName { is_array: element.is_some(), ..name })).unwrap_or((FOREIGN, -1))
+}
+
+pub fn precision_and_scale(modifier: i32) -> (i32, i32) {
+    ((modifier - 4) >> 16, (((modifier - 4) & 0x7ff) ^ 1_024) - 1_024)
+}
+
+/// With its parentheses.
+pub fn printed(ty: Type, modifier: i32) -> String {
+    match ty.element().unwrap_or(ty) {
+        NUMERIC if modifier >= 4 => {
+            let (precision, scale) = precision_and_scale(modifier);
+            format!("({precision},{scale})")
+        }
+        VARCHAR | BPCHAR if modifier >= 4 => format!("({})", modifier - 4),
+        TIME | TIMESTAMP | TIMESTAMPTZ if modifier >= 0 => format!("({modifier})"),
+        _ => String::new(),
+    }
+}
+
+/// As `format_type` has it.
+pub fn spelled(ty: Type, modifier: i32) -> String {
+    if let Some(element) = ty.element().filter(|_| ty.name().starts_with('_')) {
+        return spelled(element, modifier) + "[]";
+    }
+    let (name, zone) = match ty {
+        BOOL => ("boolean", ""),
+        CHAR => ("\"char\"", ""),
+        INT2 => ("smallint", ""),
+        INT4 => ("integer", ""),
+        INT8 => ("bigint", ""),
+        FLOAT4 => ("real", ""),
+        FLOAT8 => ("double precision", ""),
+        BPCHAR => ("character", ""),
+        VARCHAR => ("character varying", ""),
+        TIME | TIMESTAMP => (ty.name(), " without time zone"),
+        TIMESTAMPTZ => ("timestamp", " with time zone"),
+        _ if ty.name() == "timetz" => ("time", " with time zone"),
+        _ if ty.name() == "varbit" => ("bit varying", ""),
+        _ => (ty.name(), ""),
+    };
+    format!("{name}{}{zone}", printed(ty, modifier))
+}
+
+/// Rounds, cuts or pads a value. Only an explicit cast cuts off more than spaces.
+pub fn apply(ty: Type, modifier: i32, value: Value, is_explicit: bool) -> Result<Value> {
+    match (&value, ty.element()) {
+        _ if modifier < 0 => Ok(value),
+        (Value::Text(text), Some(element)) => {
+            let mut array = Array::read(ty, text)?;
+            let values = array.values.into_iter().map(|value| apply(element, modifier, value, is_explicit));
+            array.values = values.collect::<Result<_>>()?;
+            Ok(array.into())
+        }
+        (Value::Text(text), None) => fit_text(ty, modifier, text, is_explicit),
+        (Value::Numeric(number), _) => fit_numeric(modifier, number),
+        (Value::Int(micros), _) if !is_infinite(*micros) => {
+            let step = 10_i64.pow(6_u32.saturating_sub(modifier as u32));
+            Ok(((micros.abs() + step / 2) / step * step * micros.signum()).into())
+        }
+        _ => Ok(value),
+    }
+}
+
+fn fit_text(ty: Type, modifier: i32, text: &str, is_explicit: bool) -> Result<Value> {
+    let length = (modifier - 4) as usize;
+    let (kept, rest) = text.split_at(text.char_indices().nth(length).map_or(text.len(), |(at, _)| at));
+    if !is_explicit && rest.bytes().any(|byte| byte != b' ') {
+        return fail("22001", format!("value too long for type {}", spelled(ty, modifier)));
+    }
+    let padding = if ty == BPCHAR { length - kept.chars().count() } else { 0 };
+    Ok((kept.to_owned() + &" ".repeat(padding)).into())
+}
+
+fn fit_numeric(modifier: i32, number: &Numeric) -> Result<Value> {
+    let (precision, scale) = precision_and_scale(modifier);
+    let rounded = number.rounded(scale.into(), Rounding::HalfAway)?;
+    if matches!(rounded, Numeric::Infinity | Numeric::NegativeInfinity)
+        || rounded.whole_digits() > i64::from(precision - scale)
+    {
+        let detail = format!(
+            "A field with precision {precision}, scale {scale} must round to an absolute value less than 10^{}.",
+            precision - scale
+        );
+        return Err(SqlError { detail: Some(detail), ..SqlError::new("22003", "numeric field overflow") });
+    }
+    Ok(rounded.into())
+}

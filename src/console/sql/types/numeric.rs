@@ -1,0 +1,318 @@
+//! `numeric`: any number of digits, each value with a scale of its own, and PostgreSQL's rules for the scale of a result.
+
+use crate::console::error::{Result, SqlError};
+use crate::console::sql::errors::{bad_input, division_by_zero, fail};
+use num_bigint::{BigInt, Sign};
+use std::cmp::Ordering;
+
+/// PostgreSQL's bounds: digits before the point, behind it, and behind it in a quotient.
+const WHOLE_DIGITS_MAX: i64 = 131_072;
+const SCALE_MAX: i64 = 16_383;
+const QUOTIENT_SCALE_MAX: i64 = 1_000;
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Numeric {
+    NegativeInfinity,
+    /// All digits, and how many of them stand behind the point.
+    Finite(BigInt, u32),
+    Infinity,
+    NaN,
+}
+
+use Numeric::{Finite, Infinity, NaN, NegativeInfinity};
+
+#[derive(Clone, Copy)]
+pub enum Rounding {
+    HalfAway,
+    ToZero,
+    Down,
+    Up,
+}
+
+fn overflow() -> SqlError {
+    SqlError::new("22003", "value overflows numeric format")
+}
+
+fn shifted(digits: &BigInt, places: u32) -> BigInt {
+    10_u64.checked_pow(places).map_or_else(|| digits * BigInt::from(10).pow(places), |factor| digits * factor)
+}
+
+fn quotient(dividend: &BigInt, divisor: &BigInt, rounding: Rounding) -> BigInt {
+    let (whole, rest) = (dividend / divisor, dividend % divisor);
+    let sign = rest.sign() * divisor.sign();
+    let is_away = match rounding {
+        Rounding::HalfAway => rest.magnitude() * 2_u32 >= *divisor.magnitude(),
+        Rounding::ToZero => false,
+        Rounding::Down => sign == Sign::Minus,
+        Rounding::Up => sign == Sign::Plus,
+    };
+    if is_away { whole + if sign == Sign::Minus { -1 } else { 1 } } else { whole }
+}
+
+/// The place and the value of the first digit in base 10,000, which PostgreSQL counts in.
+fn leading(digits: &BigInt, scale: u32) -> (i64, u32) {
+    if digits.sign() == Sign::NoSign {
+        return (0, 0);
+    }
+    let text = digits.magnitude().to_string();
+    let exponent = text.len() as i64 - 1 - i64::from(scale);
+    let first = text.bytes().chain([b'0'; 3]).take(exponent.rem_euclid(4) as usize + 1);
+    (exponent.div_euclid(4), first.fold(0, |number, digit| number * 10 + u32::from(digit - b'0')))
+}
+
+impl Numeric {
+    pub fn scaled(digits: i128, scale: u32) -> Self {
+        Finite(digits.into(), scale)
+    }
+
+    pub fn whole(number: impl Into<i128>) -> Self {
+        Self::scaled(number.into(), 0)
+    }
+
+    pub fn parse(text: &str) -> Result<Self> {
+        Self::parse_short(text).map_or_else(|| Self::parse_any(text), Ok)
+    }
+
+    /// What nearly all stored values are.
+    fn parse_short(text: &str) -> Option<Self> {
+        let unsigned = text.strip_prefix('-').unwrap_or(text);
+        let (mut digits, mut scale) = (0_i64, None);
+        for (index, byte) in unsigned.bytes().enumerate() {
+            match byte {
+                b'0'..=b'9' if index < 18 => digits = digits * 10 + i64::from(byte - b'0'),
+                b'.' if scale.is_none() && index > 0 => scale = Some((unsigned.len() - index - 1) as u32),
+                _ => return None,
+            }
+        }
+        let digits = if unsigned.len() < text.len() { -digits } else { digits };
+        (!unsigned.is_empty()).then(|| Finite(digits.into(), scale.unwrap_or(0)))
+    }
+
+    fn parse_any(text: &str) -> Result<Self> {
+        let invalid = || bad_input("22P02", "numeric", text);
+        let lower = text.trim_ascii().to_ascii_lowercase();
+        let (unsigned, is_negative) = (lower.strip_prefix(['+', '-']).unwrap_or(&lower), lower.starts_with('-'));
+        match unsigned {
+            "nan" if lower == "nan" => return Ok(NaN),
+            "inf" | "infinity" => return Ok(if is_negative { NegativeInfinity } else { Infinity }),
+            _ => {}
+        }
+        let (mantissa, exponent) = unsigned.split_once('e').unwrap_or((unsigned, "0"));
+        let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+        let all = [whole, fraction].concat();
+        if all.is_empty() || !all.bytes().all(|byte| byte.is_ascii_digit()) {
+            return Err(invalid());
+        }
+        let scale = (fraction.len() as i64).saturating_sub(exponent.parse().map_err(|_| invalid())?);
+        let significant = all.trim_start_matches('0');
+        if scale > SCALE_MAX || (significant.len() as i64).saturating_sub(scale) > WHOLE_DIGITS_MAX {
+            return Err(overflow());
+        }
+        let digits = BigInt::parse_bytes(significant.as_bytes(), 10).unwrap_or_default();
+        let digits = shifted(&if is_negative { -digits } else { digits }, (-scale).max(0) as u32);
+        Ok(Finite(digits, scale.max(0) as u32))
+    }
+
+    fn checked(self) -> Result<Self> {
+        // Three bits are less than a digit: only huge numbers are counted exactly.
+        let may_overflow = matches!(&self, Finite(digits, _) if digits.bits() > 3 * WHOLE_DIGITS_MAX as u64);
+        if may_overflow && self.whole_digits() > WHOLE_DIGITS_MAX { Err(overflow()) } else { Ok(self) }
+    }
+
+    /// Digits before the point; below 1 the zeros behind the point count against it.
+    pub fn whole_digits(&self) -> i64 {
+        match self {
+            Finite(digits, scale) if self.sign() != 0 => {
+                digits.magnitude().to_string().len() as i64 - i64::from(*scale)
+            }
+            _ => i64::MIN,
+        }
+    }
+
+    pub fn scale(&self) -> Option<u32> {
+        if let Finite(_, scale) = self { Some(*scale) } else { None }
+    }
+
+    pub fn sign(&self) -> i64 {
+        match self {
+            Finite(digits, _) => digits.sign().cmp(&Sign::NoSign) as i64,
+            NegativeInfinity => -1,
+            Infinity => 1,
+            NaN => 0,
+        }
+    }
+
+    fn infinity(sign: i64) -> Self {
+        match sign {
+            0 => NaN,
+            1.. => Infinity,
+            _ => NegativeInfinity,
+        }
+    }
+
+    pub fn negated(&self) -> Self {
+        match self {
+            Finite(digits, scale) => Finite(-digits, *scale),
+            special => Self::infinity(-special.sign()),
+        }
+    }
+
+    pub fn increase(&mut self, other: &Self) -> Result {
+        match (&mut *self, other) {
+            (Finite(sum, scale), Finite(digits, other)) if scale == other => *sum += digits,
+            (Finite(sum, scale), Finite(digits, other)) if *scale > *other => *sum += shifted(digits, *scale - other),
+            (Finite(sum, scale), Finite(digits, other)) => {
+                *self = Finite(shifted(sum, other - *scale) + digits, *other)
+            }
+            (_, Finite(..)) => {}
+            (Finite(..), _) => *self = other.clone(),
+            (special, _) if special == other => {}
+            _ => *self = NaN,
+        }
+        *self = std::mem::replace(self, NaN).checked()?;
+        Ok(())
+    }
+
+    pub fn plus(&self, other: &Self) -> Result<Self> {
+        let mut sum = self.clone();
+        sum.increase(other).map(|()| sum)
+    }
+
+    pub fn times(&self, other: &Self) -> Result<Self> {
+        let (Finite(left, left_scale), Finite(right, right_scale)) = (self, other) else {
+            return Ok(Self::infinity(self.sign() * other.sign()));
+        };
+        let (product, scale) = (left * right, left_scale + right_scale);
+        match i64::from(scale) > SCALE_MAX {
+            true => Finite(product, scale).rounded(SCALE_MAX, Rounding::HalfAway),
+            false => Finite(product, scale).checked(),
+        }
+    }
+
+    /// With at least 16 significant digits, and no smaller scale than either side.
+    pub fn divided(&self, other: &Self) -> Result<Self> {
+        let (Finite(left, left_scale), Finite(right, right_scale)) = (self, other) else {
+            return self.divided_to(other, 0, Rounding::HalfAway);
+        };
+        let (upper, lower) = (leading(left, *left_scale), leading(right, *right_scale));
+        let weight = upper.0 - lower.0 - i64::from(upper.1 <= lower.1);
+        let scale = (16 - weight * 4).max(i64::from(*left_scale.max(right_scale))).min(QUOTIENT_SCALE_MAX);
+        self.divided_to(other, scale as u32, Rounding::HalfAway)
+    }
+
+    pub fn divided_to(&self, other: &Self, scale: u32, rounding: Rounding) -> Result<Self> {
+        match (self, other) {
+            (NaN, _) | (_, NaN) => Ok(NaN),
+            _ if other.sign() == 0 => division_by_zero(),
+            (Finite(left, left_scale), Finite(right, right_scale)) => {
+                Finite(quotient(&shifted(left, scale + right_scale), &shifted(right, *left_scale), rounding), scale)
+                    .checked()
+            }
+            (Finite(..), _) => Ok(Self::whole(0)),
+            (_, Finite(..)) => Ok(Self::infinity(self.sign() * other.sign())),
+            _ => Ok(NaN),
+        }
+    }
+
+    pub fn remainder(&self, other: &Self) -> Result<Self> {
+        match (self, other) {
+            (NaN, _) | (_, NaN) => Ok(NaN),
+            _ if other.sign() == 0 => division_by_zero(),
+            (Finite(left, left_scale), Finite(right, right_scale)) => {
+                let scale = *left_scale.max(right_scale);
+                Ok(Finite(shifted(left, scale - left_scale) % shifted(right, scale - right_scale), scale))
+            }
+            (Finite(..), _) => Ok(self.clone()),
+            _ => Ok(NaN),
+        }
+    }
+
+    pub fn rounded(&self, places: i64, rounding: Rounding) -> Result<Self> {
+        let Finite(digits, scale) = self else { return Ok(self.clone()) };
+        let places = places.clamp(-WHOLE_DIGITS_MAX - 1, SCALE_MAX);
+        let Ok(dropped) = u32::try_from(i64::from(*scale) - places) else {
+            return Ok(Finite(shifted(digits, places as u32 - scale), places as u32));
+        };
+        let kept = quotient(digits, &shifted(&1.into(), dropped), rounding);
+        Finite(shifted(&kept, (-places).max(0) as u32), places.max(0) as u32).checked()
+    }
+
+    pub fn square_root(&self) -> Result<Self> {
+        if self.sign() < 0 {
+            return fail("2201F", "cannot take square root of a negative number");
+        }
+        let Finite(digits, scale) = self else { return Ok(self.clone()) };
+        let places = (15 - leading(digits, *scale).0 * 2).max(i64::from(*scale)).min(QUOTIENT_SCALE_MAX);
+        self.square_root_to(places as u32)
+    }
+
+    pub fn square_root_to(&self, places: u32) -> Result<Self> {
+        let Finite(digits, scale) = self else { return Ok(self.clone()) };
+        let exact = (places + 1).max(*scale);
+        let root = shifted(digits, 2 * exact - scale).magnitude().sqrt();
+        Finite(root.into(), exact).rounded(places.into(), Rounding::HalfAway)
+    }
+
+    /// Without zeros at the end of its fraction.
+    pub fn trimmed(&self) -> Result<Self> {
+        let text = self.to_string();
+        if text.contains('.') { Self::parse(text.trim_end_matches('0')) } else { Ok(self.clone()) }
+    }
+
+    pub fn to_integer(&self) -> Result<Option<i64>> {
+        match self.rounded(0, Rounding::HalfAway)? {
+            Finite(digits, _) => Ok(i64::try_from(digits).ok()),
+            special => fail("0A000", format!("cannot convert {special} to an integer")),
+        }
+    }
+
+    fn rank(&self) -> i64 {
+        match self {
+            NegativeInfinity => 0,
+            Finite(..) => 2 + self.sign(),
+            Infinity => 4,
+            NaN => 5,
+        }
+    }
+
+    pub fn compare(&self, other: &Self) -> Ordering {
+        match (self, other) {
+            (Finite(left, left_scale), Finite(right, right_scale)) => match left_scale.cmp(right_scale) {
+                Ordering::Equal => left.cmp(right),
+                Ordering::Less => shifted(left, right_scale - left_scale).cmp(right),
+                Ordering::Greater => left.cmp(&shifted(right, left_scale - right_scale)),
+            },
+            _ => self.rank().cmp(&other.rank()),
+        }
+    }
+
+    /// A text whose bytes compare as the numbers do: the sign, the exponent, the digits.
+    pub fn key(&self) -> String {
+        let (Finite(digits, scale), 1 | 3) = (self, self.rank()) else { return self.rank().to_string() };
+        let text = digits.magnitude().to_string();
+        let (exponent, digits) = (text.len() as i64 - i64::from(*scale), text.trim_end_matches('0'));
+        if self.sign() > 0 {
+            return format!("3{}{digits}", 500_000 + exponent);
+        }
+        let complement: String = digits.bytes().map(|digit| char::from(b'9' - digit + b'0')).collect();
+        format!("1{}{complement}~", 500_000 - exponent)
+    }
+}
+
+impl std::fmt::Display for Numeric {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            NegativeInfinity => out.write_str("-Infinity"),
+            Infinity => out.write_str("Infinity"),
+            NaN => out.write_str("NaN"),
+            Finite(digits, scale) => {
+                let (magnitude, scale) = (digits.magnitude(), *scale as usize);
+                let text = u64::try_from(magnitude).map_or_else(|_| magnitude.to_string(), |small| small.to_string());
+                let text = "0".repeat((scale + 1).saturating_sub(text.len())) + &text;
+                let (whole, fraction) = text.split_at(text.len() - scale);
+                let (sign, point) = (if self.sign() < 0 { "-" } else { "" }, if scale > 0 { "." } else { "" });
+                write!(out, "{sign}{whole}{point}{fraction}")
+            }
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! Equality and order, as SQL has them.
+
+use super::array::Array;
+use super::{BPCHAR, BYTEA, CHAR, FOREIGN, INTERVAL, JSON, JSONB, NUMERIC, Storage, Type, UUID, Value, json};
+use crate::console::error::Result;
+use crate::console::sql::errors::{fail, refusal};
+use std::cmp::Ordering;
+
+/// Refuses a type whose values would not be compared as PostgreSQL compares them.
+pub fn check(ty: Type, needs_order: bool) -> Result {
+    match ty {
+        JSON => fail("42883", "could not identify an equality operator for type json"),
+        JSONB if !needs_order => Ok(()),
+        NUMERIC | INTERVAL | UUID | BYTEA | CHAR => Ok(()),
+        _ if ty.storage() != Storage::Text || ty.is_string() => Ok(()),
+        _ => ty.element().map_or_else(|| refused(ty), |element| check(element, needs_order)),
+    }
+}
+
+fn refused(ty: Type) -> Result {
+    let what = if ty == FOREIGN { "a type that the source has defined".to_owned() } else { format!("type {ty}") };
+    Err(refusal(format_args!("comparing, grouping or ordering by {what}"))
+        .with_hint("Cast the value to text to compare how it is printed."))
+}
+
+/// The type of the keys of a type that is not its own key.
+pub fn key_type(ty: Type) -> Option<Type> {
+    match ty.storage() {
+        Storage::Float => Some(super::INT8),
+        Storage::Text if matches!(ty, NUMERIC | INTERVAL | BPCHAR | JSONB) || ty.element().is_some() => {
+            Some(super::TEXT)
+        }
+        _ => None,
+    }
+}
+
+/// NaN is the greatest and equals itself, and zero has no sign.
+fn float_key(number: f64) -> i64 {
+    let magnitude = if number.is_nan() { i64::MAX } else { number.abs().to_bits() as i64 };
+    if number < 0.0 { -magnitude } else { magnitude }
+}
+
+/// A plain number or text that compares as the value does. Sorts, joins and groups see only these.
+pub fn key(ty: Type, value: &Value) -> Result<Value> {
+    Ok(match value {
+        Value::Float(number) => float_key(*number).into(),
+        Value::Numeric(number) => number.key().into(),
+        Value::Interval(interval) => format!("{:032x}", interval.length() ^ i128::MIN).into(),
+        Value::Text(text) if ty == BPCHAR => text.trim_end_matches(' ').into(),
+        Value::Text(text) if ty == JSONB => json::canonical(text, true)?.into(),
+        Value::Text(text) if ty.element().is_some() => array_key(&Array::read(ty, text)?)?.into(),
+        _ => value.clone(),
+    })
+}
+
+fn array_key(array: &Array) -> Result<String> {
+    let mut out = String::new();
+    for value in &array.values {
+        out += &match key(array.element, value)? {
+            Value::Null => "2".to_owned(),
+            Value::Bool(value) => format!("1{}", u8::from(value)),
+            Value::Int(number) => format!("1{:016x}", number ^ i64::MIN),
+            other => format!("1{}\0", other.text()),
+        };
+    }
+    Ok(format!("{out}0{:016x}", if array.values.is_empty() { 0 } else { array.lower ^ i64::MIN }))
+}
+
+/// Of two values that are not NULL.
+pub fn compare(ty: Type, left: &Value, right: &Value) -> Result<Ordering> {
+    Ok(match (left, right) {
+        (Value::Float(left), Value::Float(right)) => float_key(*left).cmp(&float_key(*right)),
+        (Value::Numeric(left), Value::Numeric(right)) => left.compare(right),
+        (Value::Interval(left), Value::Interval(right)) => left.length().cmp(&right.length()),
+        (Value::Text(_), _) if key_type(ty).is_some() => compare_keys(&key(ty, left)?, &key(ty, right)?),
+        _ => compare_keys(left, right),
+    })
+}
+
+/// NULL is the greatest.
+pub fn compare_keys(left: &Value, right: &Value) -> Ordering {
+    match (left, right) {
+        (Value::Int(left), Value::Int(right)) => left.cmp(right),
+        (Value::Text(left), Value::Text(right)) => left.cmp(right),
+        (Value::Bool(left), Value::Bool(right)) => left.cmp(right),
+        _ => left.is_null().cmp(&right.is_null()),
+    }
+}

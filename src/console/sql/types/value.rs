@@ -1,0 +1,139 @@
+//! One value while it is computed with.
+
+use super::interval::Interval;
+use super::numeric::Numeric;
+use std::hash::{Hash, Hasher};
+use std::sync::Arc;
+
+/// Its type is known from where it stands. Equality is that of the bits; SQL's is in [`super::order`].
+#[derive(Clone, Debug, Default)]
+pub enum Value {
+    #[default]
+    Null,
+    Bool(bool),
+    /// Also days or microseconds since 2000, with the least and the greatest as infinities.
+    Int(i64),
+    Float(f64),
+    Numeric(Numeric),
+    Interval(Interval),
+    /// Strings, and the text form of all other types.
+    Text(Arc<str>),
+}
+
+/// Types are checked before anything runs, so each of these meets its own kind or NULL.
+impl Value {
+    pub fn is_null(&self) -> bool {
+        matches!(self, Self::Null)
+    }
+
+    pub fn is_true(&self) -> bool {
+        matches!(self, Self::Bool(true))
+    }
+
+    pub fn int(&self) -> i64 {
+        if let Self::Int(number) = self { *number } else { 0 }
+    }
+
+    pub fn float(&self) -> f64 {
+        if let Self::Float(number) = self { *number } else { f64::NAN }
+    }
+
+    pub fn numeric(&self) -> &Numeric {
+        if let Self::Numeric(number) = self { number } else { &Numeric::NaN }
+    }
+
+    pub fn interval(&self) -> Interval {
+        if let Self::Interval(interval) = self { *interval } else { Interval::default() }
+    }
+
+    pub fn text(&self) -> &str {
+        if let Self::Text(text) = self { text } else { "" }
+    }
+
+    /// About what it takes in memory.
+    pub fn bytes(&self) -> usize {
+        size_of::<Self>()
+            + match self {
+                Self::Text(text) => text.len() + 16,
+                Self::Numeric(Numeric::Finite(digits, _)) => digits.bits() as usize / 8 + 8,
+                _ => 0,
+            }
+    }
+}
+
+impl PartialEq for Value {
+    fn eq(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Null, Self::Null) => true,
+            (Self::Bool(left), Self::Bool(right)) => left == right,
+            (Self::Int(left), Self::Int(right)) => left == right,
+            (Self::Float(left), Self::Float(right)) => left.to_bits() == right.to_bits(),
+            (Self::Numeric(left), Self::Numeric(right)) => left == right,
+            (Self::Interval(left), Self::Interval(right)) => left == right,
+            (Self::Text(left), Self::Text(right)) => left == right,
+            _ => false,
+        }
+    }
+}
+
+impl Eq for Value {}
+
+impl Hash for Value {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        // Only keys are hashed, and they have no other kinds.
+        match self {
+            Self::Bool(value) => value.hash(hasher),
+            Self::Int(value) => value.hash(hasher),
+            Self::Text(value) => value.hash(hasher),
+            _ => {}
+        }
+    }
+}
+
+impl From<bool> for Value {
+    fn from(value: bool) -> Self {
+        Self::Bool(value)
+    }
+}
+
+impl From<i64> for Value {
+    fn from(value: i64) -> Self {
+        Self::Int(value)
+    }
+}
+
+impl From<f64> for Value {
+    fn from(value: f64) -> Self {
+        Self::Float(value)
+    }
+}
+
+impl From<Numeric> for Value {
+    fn from(value: Numeric) -> Self {
+        Self::Numeric(value)
+    }
+}
+
+impl From<Interval> for Value {
+    fn from(value: Interval) -> Self {
+        Self::Interval(value)
+    }
+}
+
+impl From<&str> for Value {
+    fn from(value: &str) -> Self {
+        Self::Text(value.into())
+    }
+}
+
+impl From<String> for Value {
+    fn from(value: String) -> Self {
+        Self::Text(value.into())
+    }
+}
+
+impl<T: Into<Self>> From<Option<T>> for Value {
+    fn from(value: Option<T>) -> Self {
+        value.map_or(Self::Null, Into::into)
+    }
+}
