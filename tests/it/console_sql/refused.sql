@@ -1,0 +1,25 @@
+-- What would not be answered as PostgreSQL does: 0A000.
+SELECT id FROM others ORDER BY ip;
+SELECT id FROM others ORDER BY m;
+SELECT id FROM others WHERE m = 'sad';
+SELECT DISTINCT span FROM others;
+SELECT id FROM others ORDER BY jb;
+SELECT '10.0.0.1'::inet;
+SELECT power(n, 2) FROM numbers;
+SELECT ln(2.0);
+SELECT owner FROM accounts ORDER BY owner COLLATE "en_US";
+SELECT opened AT TIME ZONE 'Europe/Berlin' FROM accounts;
+SELECT regexp_replace('ab', 'a|ab', '');
+SELECT 'a' ~ '\ya';
+SELECT ('{{1},{2}}'::int[])[1];
+SELECT accounts FROM accounts;
+SELECT branch FROM accounts GROUP BY ROLLUP (branch);
+SELECT * FROM accounts FOR UPDATE;
+WITH r AS (SELECT random()) SELECT * FROM r a, r b;
+COPY accounts TO 'accounts.csv';
+CREATE EXTERNAL TABLE t STORED AS CSV LOCATION 'accounts.csv';
+CREATE VIEW v AS SELECT 1;
+CREATE TABLE t (a int UNIQUE);
+CREATE TABLE t (a int, CHECK (a > 0));
+CREATE TABLE t (a int REFERENCES accounts);
+CREATE TABLE t (a serial);
