@@ -7,6 +7,7 @@ use crate::access::{Peer, Role, audit};
 use crate::admin::RecopyError;
 use crate::applier::{Retried, Skipped};
 use crate::limits::CONSOLE_COMMANDS_KEPT;
+use crate::tablet::Trimmed;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 
@@ -50,8 +51,8 @@ impl Command {
 
     pub(super) const fn needs(&self) -> Role {
         match self {
-            Self::Retry | Self::Recopy { .. } => Role::Operator,
-            Self::Skip(_) | Self::Trim => Role::Admin,
+            Self::Retry | Self::Recopy { .. } | Self::Trim => Role::Operator,
+            Self::Skip(_) => Role::Admin,
         }
     }
 
@@ -64,7 +65,7 @@ impl Command {
                 let subject: Vec<&str> = server.iter().chain(table).map(String::as_str).collect();
                 ("recopy", subject.join(" "), recopy(daemon, server.as_deref(), table.as_deref()).await)
             }
-            Self::Trim => ("trim", String::new(), daemon.inspect.trim().await.map(|trimmed| trimmed.to_string()).map_err(not_here)),
+            Self::Trim => ("trim", String::new(), daemon.inspect.trim().await.map(trimmed).map_err(not_here)),
         };
         let told = [subject.as_str()].into_iter().chain(outcome.as_deref().ok()).filter(|part| !part.is_empty());
         audit(Some(who), what, &told.collect::<Vec<_>>().join(": "), &outcome);
@@ -88,6 +89,11 @@ fn skipped(Skipped { transaction, dependents, left_out }: Skipped) -> String {
     let left_out = left_out.iter().map(|part| format!("left out at {part}"));
     let parts = [format!("{} is given up", transaction.transaction)].into_iter().chain(left_out).chain(dependents);
     parts.collect::<Vec<_>>().join("; ")
+}
+
+fn trimmed(Trimmed { versions, bytes, recent, pinned, pinned_by }: Trimmed) -> String {
+    let by = if pinned_by.is_empty() { String::new() } else { format!(" by {}", pinned_by.join(", ")) };
+    format!("collected {versions} versions, {bytes} bytes; {recent} recent ones stay, and {pinned} are pinned{by}")
 }
 
 async fn recopy(daemon: &Daemon, server: Option<&str>, table: Option<&str>) -> Result<String> {

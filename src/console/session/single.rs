@@ -38,7 +38,7 @@ impl Session {
         let (needed, what) = match (&plan.statement, plan.kind) {
             (Statement::Command(command), _) => (command.needs(), command.tag()),
             (_, Kind::Single) => (Role::Admin, plan.fixed_tag()),
-            (_, Kind::Write) => (Role::Admin, "writing"),
+            (_, Kind::Write) => (Role::Operator, "writing"),
             (_, Kind::Read | Kind::Subscribe) => (Role::Operator, "reading rows"),
             _ => return Ok(()),
         };

@@ -6,6 +6,7 @@ mod http;
 mod operators;
 mod raw;
 mod steps;
+mod subscribe;
 mod values;
 
 use crate::support::daemon::{Daemon, free_port};

@@ -14,7 +14,7 @@ async fn an_operator_sees_why_a_transaction_waits_and_has_a_table_copied_again()
     }
     let console = Console::start_with(&sections).await;
     let client = console.connect("user=ada").await.unwrap();
-    for view in ["streams", "transactions", "tablets", "log", "config", "commands"] {
+    for view in ["streams", "transactions", "tablets", "log", "config", "commands", "tables"] {
         let mut columns = Vec::new();
         for statement in [format!("SHOW {view}"), format!("SELECT * FROM untorn.{view}")] {
             let prepared = client.prepare(&statement).await.unwrap();
@@ -57,4 +57,5 @@ async fn an_operator_sees_why_a_transaction_waits_and_has_a_table_copied_again()
         "{commands:?}"
     );
     assert!(console.audited(&["recopy", "public.t of b", "done"]));
+    assert!(console.psql("", &["TRIM"]).starts_with("TRIM\nNOTICE:  collected 0 versions"));
 }

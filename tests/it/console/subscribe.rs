@@ -1,0 +1,87 @@
+//! `SUBSCRIBE` in each of its forms, and what ends a statement that would never end.
+
+use super::Console;
+use super::http::{Socket, post};
+use super::raw::{Raw, query, run, sync};
+use crate::support::daemon::source_of;
+use crate::support::postgres::Postgres;
+use serde_json::json;
+
+async fn replicating() -> (Console, Postgres) {
+    let server = Postgres::start().await;
+    server.execute("CREATE TABLE t (id int PRIMARY KEY, v text); INSERT INTO t VALUES (1, 'a')").await;
+    server.execute("CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    (Console::start_with(&source_of(std::slice::from_ref(&server))).await, server)
+}
+
+/// The times of the rows that a `FETCH` brings, and the rest of each, sorted.
+fn fetch(session: &mut Raw, statement: &str) -> (Vec<u64>, Vec<String>) {
+    let told = session.ask(&query(statement));
+    assert!(told.ends_with("<T>"), "{told}");
+    let rows = told.split(' ').filter_map(|word| word.strip_prefix('(')?.strip_suffix(')')?.split_once('|'));
+    let (times, mut rows): (_, Vec<_>) =
+        rows.map(|(time, rest)| (time.parse::<u64>().unwrap(), rest.to_owned())).unzip();
+    rows.sort();
+    (times, rows)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cursor_brings_the_rows_and_then_whole_transactions() {
+    let (console, server) = replicating().await;
+    let [mut all, mut changes] = [console.raw(), console.raw()];
+    all.holds(&[("BEGIN; DECLARE c CURSOR FOR SUBSCRIBE t", "BEGIN DECLARE CURSOR <T>")]);
+    let declare = "BEGIN; DECLARE c CURSOR FOR SUBSCRIBE TO public.t WITH (SNAPSHOT = false, PROGRESS)";
+    changes.holds(&[(declare, "BEGIN DECLARE CURSOR <T>")]);
+    let (first, rows) = fetch(&mut all, "FETCH ALL c");
+    assert_eq!(rows, ["upsert|1|a"]);
+    all.holds(&[("FETCH ALL c WITH (TIMEOUT = '10ms')", "T FETCH 0 <T>")]);
+
+    server.execute("BEGIN; INSERT INTO t VALUES (2, 'b'); DELETE FROM t WHERE id = 1; COMMIT").await;
+    let (times, rows) = fetch(&mut all, "FETCH ALL c");
+    assert_eq!(rows, ["delete|1|NULL", "upsert|2|b"]);
+    assert!(times[0] == times[1] && times[0] > first[0], "{first:?} {times:?}");
+    let mut data = Vec::new();
+    loop {
+        let (at, rows) = fetch(&mut changes, "FETCH c");
+        match &*rows[0] {
+            "t|NULL|NULL|NULL" if at[0] >= times[0] => break,
+            "t|NULL|NULL|NULL" => {}
+            row => data.push(row.to_owned()),
+        }
+    }
+    data.sort();
+    assert_eq!(data, ["f|delete|1|NULL", "f|upsert|2|b"]);
+    all.holds(&[("SELECT 1", "!25000 <E>"), ("ROLLBACK; SUBSCRIBE nothing", "ROLLBACK !42P01 <I>")]);
+    let (_, answer) = post(console.http, "", &json!({ "query": "SUBSCRIBE t" }).to_string());
+    assert_eq!(answer["results"][0]["error"]["code"], "0A000");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_goes_on_until_it_is_cancelled_timed_out_or_left() {
+    let (console, server) = replicating().await;
+    let mut session = console.raw();
+    session.send(&query("COPY (SUBSCRIBE t) TO STDOUT"));
+    assert_eq!(session.word(), "H");
+    assert!(session.word().ends_with(r#"\tupsert\t1\ta\n""#));
+    session.cancel(false);
+    server.execute("UPDATE t SET v = 'b'").await;
+    assert!(session.word().ends_with(r#"\tupsert\t1\tb\n""#));
+    session.cancel(true);
+    assert_eq!(session.ask(&[]), "!57014 <I>");
+    let endless = "SUBSCRIBE t WITH (SNAPSHOT = false)";
+    let told = session.ask(&query(&format!("SET LOCAL statement_timeout = 20; {endless}")));
+    assert!(told.ends_with("!57014 <I>"), "{told}");
+
+    let mut socket = Socket::open(console.http, "").unwrap();
+    socket.send(&json!({ "query": "SUBSCRIBE t" }));
+    let (_, row) = std::iter::repeat_with(|| socket.next()).find(|(kind, _)| kind == "Row").unwrap();
+    assert_eq!(row.as_array().unwrap()[1..], [json!("upsert"), json!(1), json!("b")]);
+    assert_eq!(socket.ask(&json!({ "cancel": true })), json!(["57014", "I"]));
+
+    socket.send(&json!({ "query": endless }));
+    session.send(&[run(endless), sync()].concat());
+    assert_eq!([session.word(), socket.next().0], ["1", "CommandStarting"]);
+    drop((session, socket));
+    let is_empty = || console.daemon.metrics().contains("\nuntorn_console_sessions 0").then_some(());
+    console.daemon.until("the sessions of those who left are gone", is_empty).await;
+}
