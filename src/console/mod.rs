@@ -71,6 +71,12 @@ impl Console {
     }
 }
 
+#[cfg(feature = "sql")]
+fn engine(config: &ConsoleConfig) -> Result<Arc<dyn Engine>> {
+    Ok(Arc::new(sql::SqlEngine::new(usize::try_from(config.query_memory).unwrap_or(usize::MAX))?))
+}
+
+#[cfg(not(feature = "sql"))]
 fn engine(_: &ConsoleConfig) -> Result<Arc<dyn Engine>> {
     Ok(Arc::new(basic::BasicEngine))
 }

@@ -7,6 +7,8 @@ mod operators;
 mod raw;
 mod steps;
 mod subscribe;
+#[cfg(feature = "sql")]
+mod tables;
 mod values;
 
 use crate::support::daemon::{Daemon, free_port};
