@@ -32,7 +32,6 @@ pub const CONNECTIONS_MAX: usize = 4_096;
 pub const HANDSHAKES_MAX: usize = 256;
 /// Milliseconds that a caller may take for its TLS handshake: a few round trips over a bad network.
 pub const HANDSHAKE_MS: u64 = 5_000;
-<<<<<<< HEAD
 /// Sessions of the console: ten times PostgreSQL's default, and a quarter of [`CONNECTIONS_MAX`], so that a cancel request gets in.
 pub const CONSOLE_SESSIONS_MAX: usize = 1_024;
 /// Bytes of one message or request to the console: a statement with its parameters, or a script.
@@ -74,7 +73,6 @@ pub const CONSOLE_STALL: Duration = Duration::from_secs(60);
 pub const CONSOLE_ORPHAN: Duration = Duration::from_secs(1);
 /// How long a daemon that stops waits for its sessions' commits and last words; below [`DRAIN_MS`].
 pub const CONSOLE_DRAIN: Duration = Duration::from_secs(2);
-=======
 /// Tokens of one statement at the console: an `INSERT` of some ten thousand rows. Each takes about 200 bytes until it is planned.
 pub const SQL_TOKENS_MAX: usize = 500_000;
 /// Expressions and columns of one statement's plan. Above its tokens, because a `WITH` query is planned wherever it is named.
@@ -115,7 +113,6 @@ pub const SQL_UNPACED_MS: u64 = 1_000;
 pub const SQL_SLICE_MS: u64 = 10;
 /// Milliseconds that it rests after a slice in which processors were scarce: it takes a twentieth, and leaves replication the rest.
 pub const SQL_REST_MS: u64 = 190;
->>>>>>> 78f4ca60 (Answer SQL at the console as PostgreSQL does)
 /// Milliseconds until a call on a tablet or on the transaction leader counts as not answered: far above a slow
 /// durability barrier, short enough that a hung server shows.
 pub const CALL_MS: u64 = 30_000;
