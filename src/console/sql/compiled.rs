@@ -6,6 +6,7 @@ use super::expr::{Column, Expr, Ids, Op};
 use super::optimise::optimise;
 use super::plan::{Node, Plan, Scan};
 use super::syntax::{Definition, Name, Statement, Term, parse_statement};
+use super::types::zone::Zone;
 use super::types::{TEXT, Type, UNKNOWN};
 use super::{SqlEngine, if_small};
 use crate::console::database::Table;
@@ -27,6 +28,7 @@ pub struct Compiled {
     pub change: Option<Change>,
     pub as_of: Option<Expr>,
     pub point: Option<Point>,
+    pub zone: Zone,
     used: Vec<(Name, Origin)>,
 }
 
@@ -75,7 +77,8 @@ fn compile(text: &str, parameters: Vec<Type>, context: &dyn Context, depth_max: 
         fields: (change.is_none() || !fields.is_empty()).then_some(fields),
     };
     let point = point(&plan, &outputs).filter(|_| access == Access::Read);
-    Ok(Outcome::Planned(Arc::new(Compiled { description, plan, outputs, change, as_of, point, used: binder.used })))
+    let Binder { zone, used, .. } = binder;
+    Ok(Outcome::Planned(Arc::new(Compiled { description, plan, outputs, change, as_of, point, zone, used })))
 }
 
 fn as_text(binder: &mut Binder<'_>, term: &Term) -> Result<Expr> {
@@ -116,12 +119,13 @@ impl Compiled {
         self.used.iter().any(|(_, origin)| matches!(origin, Origin::Table(_)))
     }
 
-    /// Whether its names still mean what they did.
+    /// Whether its names and constants still mean what they did.
     pub fn is_current(&self, context: &dyn Context) -> bool {
-        self.used.iter().all(|(name, old)| match (old, catalog::find(context, name)) {
-            (Origin::Table(old), Ok(Origin::Table(new))) => Arc::ptr_eq(old, &new) || *old == new,
-            (Origin::View(_), Ok(Origin::View(_))) | (Origin::System(_), Ok(Origin::System(_))) => true,
-            _ => false,
-        })
+        self.zone == Zone::of(context)
+            && self.used.iter().all(|(name, old)| match (old, catalog::find(context, name)) {
+                (Origin::Table(old), Ok(Origin::Table(new))) => Arc::ptr_eq(old, &new) || *old == new,
+                (Origin::View(_), Ok(Origin::View(_))) | (Origin::System(_), Ok(Origin::System(_))) => true,
+                _ => false,
+            })
     }
 }

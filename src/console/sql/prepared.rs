@@ -6,12 +6,14 @@ use super::errors::{fail, internal};
 use super::expr::{Expr, Op};
 use super::functions::Session;
 use super::run::{self, Env};
-use super::types::text_form::{parse, utf8};
+use super::types::text_form::utf8;
+use super::types::zone::Zone;
 use super::types::{Type, Value};
 use super::worker::{Worker, ended_early};
 use crate::console::database::{Transaction, Values};
 use crate::console::engine::{Access, Answer, Context, Description, Prepared};
 use crate::console::error::{Result, SqlError};
+use crate::limits::SQL_CHUNK_ROWS;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::StreamExt;
@@ -65,14 +67,14 @@ impl Statement {
         }
     }
 
-    fn parameters(&self, texts: &[Option<Bytes>]) -> Result<Vec<Value>> {
+    fn parameters(&self, texts: &[Option<Bytes>], zone: Zone) -> Result<Vec<Value>> {
         let types = &self.description.parameters;
         if texts.len() < types.len() {
             return fail("42P02", format!("there is no parameter ${}", types.len()));
         }
         let value = |(ty, text): (&u32, &Option<Bytes>)| match text {
             Some(text) if text.contains(&0) => fail("22021", "invalid byte sequence for encoding \"UTF8\": 0x00"),
-            Some(text) => parse(Type(*ty), utf8(text)?),
+            Some(text) => zone.parse(Type(*ty), utf8(text)?),
             None => Ok(Value::Null),
         };
         types.iter().zip(texts).map(value).collect()
@@ -86,7 +88,8 @@ impl Prepared for Statement {
     }
 
     async fn execute(&self, parameters: &[Option<Bytes>], context: &Arc<dyn Context>) -> Result<Answer> {
-        let (compiled, parameters) = (self.current(context).await?, self.parameters(parameters)?);
+        let compiled = self.current(context).await?;
+        let parameters = self.parameters(parameters, compiled.zone)?;
         if compiled.reads_tables() {
             context.may_read()?;
         }
@@ -162,7 +165,7 @@ impl Run {
         let (env, compiled) = self.begin(worker)?;
         let columns: Vec<_> = compiled.outputs.iter().filter_map(Expr::column).collect();
         for chunk in env.run(&compiled.plan)? {
-            for piece in chunk?.pieces(crate::limits::SQL_CHUNK_ROWS) {
+            for piece in chunk?.pieces(SQL_CHUNK_ROWS) {
                 if !send(piece.print(&columns)?) {
                     return Ok(());
                 }

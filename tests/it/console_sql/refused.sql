@@ -8,7 +8,7 @@ SELECT '10.0.0.1'::inet;
 SELECT power(n, 2) FROM numbers;
 SELECT ln(2.0);
 SELECT owner FROM accounts ORDER BY owner COLLATE "en_US";
-SELECT opened AT TIME ZONE 'Europe/Berlin' FROM accounts;
+SELECT opened AT TIME ZONE 'CET' FROM accounts;
 SELECT regexp_replace('ab', 'a|ab', '');
 SELECT 'a' ~ '\ya';
 SELECT ('{{1},{2}}'::int[])[1];

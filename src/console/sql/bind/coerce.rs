@@ -6,7 +6,6 @@ use crate::console::sql::errors::{fail, refuse};
 use crate::console::sql::expr::{Expr, Op};
 use crate::console::sql::syntax::Term;
 use crate::console::sql::types::cast::{Coercion, cast, coercion, common, is_free};
-use crate::console::sql::types::text_form::parse;
 use crate::console::sql::types::{BOOL, FOREIGN, TEXT, Type, UNKNOWN, Value};
 
 pub fn common_type(place: &str, types: impl IntoIterator<Item = Type>) -> Result<Type> {
@@ -34,7 +33,7 @@ impl Binder<'_> {
         let ty = if ty.is_reference() { TEXT } else { ty };
         Ok(match &expr.op {
             _ if expr.ty != UNKNOWN => expr,
-            Op::Constant(Value::Text(text)) => Expr::constant(ty, parse(ty, text)?),
+            Op::Constant(Value::Text(text)) => Expr::constant(ty, self.zone.parse(ty, text)?),
             Op::Parameter(index) => {
                 if self.parameters[*index] == UNKNOWN {
                     self.parameters[*index] = ty;
@@ -52,7 +51,7 @@ impl Binder<'_> {
             _ if expr.ty == ty => expr,
             _ if is_free(expr.ty, ty) && expr.is_plain() => Expr { ty, modifier: -1, ..expr },
             Op::Constant(value) if !ty.is_reference() && !expr.ty.is_reference() => {
-                Expr::constant(ty, cast(value, expr.ty, ty)?)
+                Expr::constant(ty, cast(value, expr.ty, ty, self.zone)?)
             }
             _ if coercion(expr.ty, ty).is_none() => return Err(no_cast(expr.ty, ty)),
             _ => Expr::new(Op::Cast { is_explicit: false }, ty, [expr]),

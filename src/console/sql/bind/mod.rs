@@ -17,6 +17,7 @@ use super::expr::{Column, Expr};
 use super::plan::{Aggregate, Plan, SetCall, Window};
 use super::syntax;
 use super::types::Type;
+use super::types::zone::Zone;
 use crate::console::engine::Context;
 use crate::console::error::{Result, SqlError};
 use crate::limits::SQL_NODES_MAX;
@@ -51,6 +52,8 @@ struct Collected {
 pub struct Binder<'a> {
     text: &'a str,
     context: &'a dyn Context,
+    /// Constants are read in it.
+    pub zone: Zone,
     pub parameters: Vec<Type>,
     /// The relations that the statement names.
     pub used: Vec<(syntax::Name, Origin)>,
@@ -69,6 +72,7 @@ impl<'a> Binder<'a> {
         Self {
             text,
             context,
+            zone: Zone::of(context),
             parameters,
             used: Vec::new(),
             scopes: Vec::new(),

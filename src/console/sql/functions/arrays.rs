@@ -85,6 +85,7 @@ fn to_string(call: &Call<'_>) -> Result<Value> {
     }
     let array = array(call, 0)?;
     joined(
+        call,
         array.values.iter().map(|it| if it.is_null() { (TEXT, &call[2]) } else { (array.element, it) }),
         call[1].text(),
     )

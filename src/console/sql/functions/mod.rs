@@ -12,6 +12,7 @@ mod time;
 
 use super::catalog::Catalog;
 use super::expr::Expr;
+use super::types::zone::Zone;
 use super::types::{Type, Value};
 use super::worker::Worker;
 use crate::console::engine::Context;
@@ -24,6 +25,7 @@ use std::sync::{Arc, OnceLock};
 pub struct Session {
     pub context: Arc<dyn Context>,
     pub worker: Arc<Worker>,
+    pub zone: Zone,
     began_micros: u64,
     catalog: OnceLock<Catalog>,
     patterns: patterns::Compiled,
@@ -31,8 +33,8 @@ pub struct Session {
 
 impl Session {
     pub fn new(context: Arc<dyn Context>, worker: Arc<Worker>) -> Self {
-        let began_micros = time::micros_since_1970();
-        Self { context, worker, began_micros, catalog: OnceLock::new(), patterns: patterns::Compiled::default() }
+        let (zone, began_micros) = (Zone::of(&*context), time::micros_since_1970());
+        Self { context, worker, zone, began_micros, catalog: OnceLock::new(), patterns: patterns::Compiled::default() }
     }
 
     pub fn catalog(&self) -> &Catalog {
@@ -61,6 +63,11 @@ impl std::ops::Index<usize> for Call<'_> {
 impl Call<'_> {
     fn type_of(&self, index: usize) -> Type {
         self.args.get(index).map_or(super::types::UNKNOWN, |arg| arg.ty)
+    }
+
+    /// The zone that an argument is looked at in.
+    fn zone_of(&self, index: usize) -> Zone {
+        self.session.zone.for_type(self.type_of(index))
     }
 
     fn typed(&self) -> impl Iterator<Item = (Type, &Value)> {

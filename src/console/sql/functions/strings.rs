@@ -5,8 +5,8 @@ use super::{Call, Entry, ok};
 use crate::console::error::Result;
 use crate::console::sql::errors::{fail, refuse};
 use crate::console::sql::syntax::words::quoted;
-use crate::console::sql::types::Value;
-use crate::console::sql::types::text_form::{hex, print};
+use crate::console::sql::types::text_form::hex;
+use crate::console::sql::types::{Type, Value};
 use crate::limits::SQL_VALUE_BYTES_MAX;
 use md5::{Digest, Md5};
 
@@ -14,14 +14,14 @@ const TRIMMED: &str = "text>text text,text>text";
 const PADDED: &str = "text,int4>text text,int4,text>text";
 
 pub(super) const ENTRIES: &[Entry] = &[
-    ("||", "text,text>text anynonarray,text>text text,anynonarray>text", Strict(|call| joined(call.typed(), ""))),
+    ("||", "text,text>text anynonarray,text>text text,anynonarray>text", Strict(|call| joined(call, call.typed(), ""))),
     (
         "||",
         "bytea,bytea>bytea",
         Strict(|call| ok(call[0].text().to_owned() + call[1].text().trim_start_matches("\\x"))),
     ),
     ("||", "jsonb,jsonb>jsonb varbit,varbit>varbit tsvector,tsvector>tsvector tsquery,tsquery>tsquery", Refused),
-    ("concat", "any...>text", Lenient(|call| joined(call.typed(), ""))),
+    ("concat", "any...>text", Lenient(|call| joined(call, call.typed(), ""))),
     ("concat_ws", "text,any...>text", Lenient(with_separator)),
     ("length char_length character_length", "text>int4", Strict(|call| ok(length(call[0].text())))),
     ("octet_length", "text>int4 bpchar>int4", Strict(|call| ok(call[0].text().len() as i64))),
@@ -74,16 +74,18 @@ fn upper(text: &str) -> String {
 }
 
 pub(super) fn joined<'a>(
-    values: impl Iterator<Item = (crate::console::sql::types::Type, &'a Value)>,
+    call: &Call<'_>,
+    values: impl Iterator<Item = (Type, &'a Value)>,
     separator: &str,
 ) -> Result<Value> {
-    let parts: Vec<_> = values.filter(|(_, value)| !value.is_null()).map(|(ty, value)| print(ty, value)).collect();
+    let parts = values.filter(|(_, value)| !value.is_null()).map(|(ty, value)| call.session.zone.print(ty, value));
+    let parts = parts.collect::<Result<Vec<_>>>()?;
     check_size(parts.iter().map(|part| part.len() + separator.len()).sum())?;
     ok(parts.join(separator))
 }
 
 fn with_separator(call: &Call<'_>) -> Result<Value> {
-    if call[0].is_null() { Ok(Value::Null) } else { joined(call.typed().skip(1), call[0].text()) }
+    if call[0].is_null() { Ok(Value::Null) } else { joined(call, call.typed().skip(1), call[0].text()) }
 }
 
 fn split_after(text: &str, letters: i64) -> (&str, &str) {
@@ -181,13 +183,14 @@ fn format(call: &Call<'_>) -> Result<Value> {
         }
         out += &match (kind, arguments.next()) {
             (_, None) => return fail("22023", "too few arguments for format()"),
-            (Some('s'), Some((ty, value))) => print(ty, value).into_owned(),
+            (Some('s'), Some((ty, value))) => call.session.zone.print(ty, value)?.into_owned(),
             (Some('I'), Some((_, Value::Null))) => return fail("22004", "NULL cannot be formatted as an identifier"),
-            (Some('I'), Some((ty, value))) => quoted(&print(ty, value)),
+            (Some('I'), Some((ty, value))) => quoted(&call.session.zone.print(ty, value)?),
             (Some('L'), Some((_, Value::Null))) => "NULL".to_owned(),
-            (Some('L'), Some((ty, value))) => literal(&print(ty, value)),
+            (Some('L'), Some((ty, value))) => literal(&call.session.zone.print(ty, value)?),
             _ => return refuse("specifiers in format() but %s, %I and %L"),
         };
+        check_size(out.len())?;
     }
     ok((!call[0].is_null()).then_some(out))
 }

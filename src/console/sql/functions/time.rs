@@ -1,4 +1,4 @@
-//! Dates, times and intervals. The session's zone is UTC, so a `timestamp` and a `timestamptz` hold the same number.
+//! Dates, times and intervals.
 
 use super::Body::{Refused, Set, Strict, Volatile};
 use super::{Call, Entry, Rows, ok};
@@ -8,6 +8,7 @@ use crate::console::sql::types::calendar::{self, DAY, HOUR, MINUTE, SECOND, UNIX
 use crate::console::sql::types::cast::cast;
 use crate::console::sql::types::interval::{Interval, micros_of, unit};
 use crate::console::sql::types::numeric::Numeric;
+use crate::console::sql::types::zone::Zone;
 use crate::console::sql::types::{DATE, FLOAT8, NUMERIC, TIME, TIMESTAMP, TIMESTAMPTZ, Type, Value};
 
 const MOVED: &str =
@@ -39,15 +40,16 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("*", "float8,interval>interval", Strict(|call| ok(call[1].interval().scaled(|it| it * call[0].float())?))),
     ("/", "interval,float8>interval", Strict(divide)),
     ("now current_timestamp transaction_timestamp", ">timestamptz", Strict(|call| ok(now(call)))),
-    ("localtimestamp", ">timestamp", Strict(|call| ok(now(call)))),
-    ("current_date", ">date", Strict(|call| ok(now(call).div_euclid(DAY)))),
-    ("localtime", ">time", Strict(|call| ok(now(call).rem_euclid(DAY)))),
+    ("localtimestamp", ">timestamp", Strict(|call| ok(local_now(call)))),
+    ("current_date", ">date", Strict(|call| ok(local_now(call).div_euclid(DAY)))),
+    ("localtime", ">time", Strict(|call| ok(local_now(call).rem_euclid(DAY)))),
     ("statement_timestamp", ">timestamptz", Strict(|call| ok(since_2000(call.session.began_micros)))),
     ("clock_timestamp", ">timestamptz", Volatile(|_| ok(since_2000(micros_since_1970())))),
     ("extract", EXTRACTED, Strict(extract)),
-    ("date_part", PARTS, Strict(|call| cast(&extract(call)?, NUMERIC, FLOAT8))),
+    ("date_part", PARTS, Strict(|call| cast(&extract(call)?, NUMERIC, FLOAT8, Zone::default()))),
     ("date_part", "text,date>float8", Strict(date_part)),
     ("date_trunc", "text,timestamp>timestamp text,timestamptz>timestamptz", Strict(truncate)),
+    ("date_trunc", "text,timestamptz,text>timestamptz", Strict(truncate)),
     ("date_trunc", "text,interval>interval", Refused),
     ("date_bin", BINS, Strict(bin)),
     ("timezone", "text,timestamp>timestamptz text,timestamptz>timestamp", Strict(at_zone)),
@@ -70,6 +72,10 @@ fn now(call: &Call<'_>) -> i64 {
     since_2000(call.session.context.began_micros())
 }
 
+fn local_now(call: &Call<'_>) -> i64 {
+    call.session.zone.local(now(call))
+}
+
 fn days_later(date: i64, days: i64) -> Result<Value> {
     ok(if is_infinite(date) { date } else { calendar::checked_date(date + days)? })
 }
@@ -88,7 +94,7 @@ fn in_days(micros: i64) -> Result<Value> {
 fn moved(call: &Call<'_>, index: usize, interval: Interval) -> Result<Value> {
     match call.type_of(index) {
         TIME => ok((call[index].int() + interval.micros % DAY).rem_euclid(DAY)),
-        ty => ok(interval.after(cast(&call[index], ty, TIMESTAMP)?.int())?),
+        ty => ok(call.zone_of(index).later(cast(&call[index], ty, call.ty, Zone::default())?.int(), interval)?),
     }
 }
 
@@ -98,11 +104,21 @@ fn divide(call: &Call<'_>) -> Result<Value> {
 }
 
 fn extract(call: &Call<'_>) -> Result<Value> {
-    field(&unit(call[0].text()), call.type_of(1), &call[1])
+    let (unit, east) = (unit(call[0].text()), call.zone_of(1).east(call[1].int()));
+    match (call.type_of(1), unit.as_str()) {
+        (TIMESTAMPTZ, "timezone") => ok((!is_infinite(call[1].int())).then(|| Numeric::whole(east / SECOND))),
+        (TIMESTAMPTZ, unit) if unit != "epoch" => field(unit, TIMESTAMPTZ, &(call[1].int() + east).into()),
+        (ty, unit) => field(unit, ty, &call[1]),
+    }
 }
 
 fn date_part(call: &Call<'_>) -> Result<Value> {
-    cast(&field(&unit(call[0].text()), TIMESTAMP, &cast(&call[1], DATE, TIMESTAMP)?)?, NUMERIC, FLOAT8)
+    cast(
+        &field(&unit(call[0].text()), TIMESTAMP, &cast(&call[1], DATE, TIMESTAMP, Zone::default())?)?,
+        NUMERIC,
+        FLOAT8,
+        Zone::default(),
+    )
 }
 
 fn field(unit: &str, ty: Type, value: &Value) -> Result<Value> {
@@ -119,7 +135,6 @@ fn field(unit: &str, ty: Type, value: &Value) -> Result<Value> {
         (_, TIME, "epoch") => Some(Numeric::scaled(moment.into(), 6)),
         (_, TIME, _) => clock_field(unit, moment),
         (_, _, "epoch") => Some(Numeric::scaled(i128::from(moment) - i128::from(UNIX_EPOCH * DAY), 6)),
-        (_, TIMESTAMPTZ, "timezone" | "timezone_hour" | "timezone_minute") => Some(Numeric::whole(0)),
         _ => clock_field(unit, moment.rem_euclid(DAY)).or(date_field(unit, moment.div_euclid(DAY)).map(Numeric::whole)),
     };
     number.map_or_else(|| refuse(format_args!("the unit \"{unit}\" for type {ty}")), ok)
@@ -178,10 +193,11 @@ fn truncate(call: &Call<'_>) -> Result<Value> {
     if is_infinite(moment) {
         return ok(moment);
     }
-    let days = moment.div_euclid(DAY);
+    let zone = if call[2].is_null() { call.zone_of(1) } else { Zone::named(call[2].text())? };
+    let days = zone.local(moment).div_euclid(DAY);
     let (year, month, _) = calendar::civil(days);
     let first = match (unit.as_str(), micros_of(&unit)) {
-        (_, Some(step)) => return ok(moment - moment.rem_euclid(step)),
+        (_, Some(step)) => return ok(moment - zone.local(moment).rem_euclid(step)),
         ("day", _) => days,
         ("week", _) => days - calendar::weekday(days),
         ("month", _) => calendar::days(year, month, 1),
@@ -192,7 +208,7 @@ fn truncate(call: &Call<'_>) -> Result<Value> {
         ("millennium", _) => calendar::days(year - (year - 1).rem_euclid(1_000), 1, 1),
         _ => return fail("22023", format!("unit \"{unit}\" not recognized for type {}", call.ty)),
     };
-    ok(calendar::timestamp(first, 0)?)
+    ok(zone.moment(calendar::timestamp(first, 0)?)?)
 }
 
 fn bin(call: &Call<'_>) -> Result<Value> {
@@ -211,10 +227,8 @@ fn bin(call: &Call<'_>) -> Result<Value> {
 }
 
 fn at_zone(call: &Call<'_>) -> Result<Value> {
-    match call[0].text().to_ascii_lowercase().as_str() {
-        "utc" | "gmt" | "etc/utc" | "z" | "zulu" => ok(call[1].clone()),
-        _ => refuse("time zones but UTC"),
-    }
+    let zone = Zone::named(call[0].text())?;
+    ok(if call.ty == TIMESTAMP { zone.local(call[1].int()) } else { zone.moment(call[1].int())? })
 }
 
 fn from_epoch(call: &Call<'_>) -> Result<Value> {
@@ -235,6 +249,7 @@ fn make_date(call: &Call<'_>) -> Result<Value> {
 fn age(call: &Call<'_>) -> Result<Value> {
     let sign = difference(call)?.signum();
     let (early, late) = (call[0].int().min(call[1].int()), call[0].int().max(call[1].int()));
+    let (early, late) = (call.zone_of(0).local(early), call.zone_of(0).local(late));
     let (from, to) = (calendar::civil(early.div_euclid(DAY)), calendar::civil(late.div_euclid(DAY)));
     let micros = late.rem_euclid(DAY) - early.rem_euclid(DAY);
     let (mut months, mut days) = ((to.0 - from.0) * 12 + to.1 - from.1, to.2 - from.2 + micros.div_euclid(DAY));
@@ -245,12 +260,12 @@ fn age(call: &Call<'_>) -> Result<Value> {
 }
 
 fn series(call: &Call<'_>) -> Result<Rows> {
-    let (end, step) = (call[1].int(), call[2].interval());
+    let (end, step, zone) = (call[1].int(), call[2].interval(), call.zone_of(0));
     if step.length() == 0 {
         return super::arithmetic::zero_step();
     }
     let moments = std::iter::successors(Some(Ok(call[0].int())), move |it: &Result<i64>| {
-        it.as_ref().ok().map(|moment| step.after(*moment))
+        it.as_ref().ok().map(|moment| zone.later(*moment, step))
     });
     let moments = moments.take_while(move |it| !it.as_ref().is_ok_and(|it| it.cmp(&end) == step.length().cmp(&0)));
     Ok(Box::new(moments.map(|moment| Ok(vec![moment?.into()]))))

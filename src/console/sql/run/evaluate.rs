@@ -8,6 +8,7 @@ use crate::console::sql::expr::{Comparison, Expr, Ids, Op, Subquery, Use};
 use crate::console::sql::functions::{Body, Call, Overload};
 use crate::console::sql::types::array::Array;
 use crate::console::sql::types::cast::cast;
+use crate::console::sql::types::zone::Zone;
 use crate::console::sql::types::{Type, Value, modifier, order};
 use crate::limits::{SQL_CHUNK_BYTES, SQL_VALUE_BYTES_MAX};
 use smallvec::SmallVec;
@@ -56,6 +57,10 @@ impl<'a> Row<'a> {
 
     pub fn with(self, replaced: &'a [(u32, Value)]) -> Self {
         Self { replaced, ..self }
+    }
+
+    pub fn zone(&self) -> Zone {
+        self.env.execution.session.zone
     }
 
     pub fn meets(&self, conditions: &[Expr]) -> Result<bool> {
@@ -153,7 +158,7 @@ impl<'a> Row<'a> {
                 Ok(session.catalog().name(expr.ty, oid).into())
             }
             Value::Text(name) if to.is_reference() => session.catalog().number(to, &name).map(Value::Int),
-            value => cast(&value, expr.ty, to),
+            value => cast(&value, expr.ty, to, session.zone),
         }
     }
 

@@ -11,6 +11,7 @@ use crate::console::sql::types::array::print_element;
 use crate::console::sql::types::cast::checked_float;
 use crate::console::sql::types::numeric::Numeric;
 use crate::console::sql::types::text_form::{fitted, parse};
+use crate::console::sql::types::zone::Zone;
 use crate::console::sql::types::{INT8, Type, Value, json, order};
 use crate::limits::SQL_VALUE_BYTES_MAX;
 use std::cmp::Ordering;
@@ -78,7 +79,7 @@ impl State {
             budget.add(bytes)?;
         }
         let bytes = if aggregate.order.is_empty() {
-            self.step(aggregate, ty, &values)?
+            self.step(aggregate, ty, &values, row.zone())?
         } else {
             let keys = aggregate.order.iter().map(|order| row.value(&order.key)).collect::<Result<Vec<_>>>()?;
             let bytes = key_bytes(&values) + keys.iter().map(Value::bytes).sum::<usize>();
@@ -89,7 +90,7 @@ impl State {
     }
 
     /// Answers by how many bytes it has grown.
-    fn step(&mut self, aggregate: &Aggregate, ty: Type, values: &[Value]) -> Result<usize> {
+    fn step(&mut self, aggregate: &Aggregate, ty: Type, values: &[Value], zone: Zone) -> Result<usize> {
         let Some(value) = values.first() else {
             self.count += 1;
             return Ok(0);
@@ -112,7 +113,7 @@ impl State {
             (Fold::Strings, _) => return self.append(values[1].text(), value.text()),
             (Fold::Array, _) => return self.append(",", &print_element(of, value)),
             (Fold::Json, _) => {
-                return self.append(if of.element().is_some() { ", \n " } else { ", " }, &json::of(of, value)?);
+                return self.append(if of.element().is_some() { ", \n " } else { ", " }, &json::of(of, value, zone)?);
             }
         }
         Ok(self.value.bytes().saturating_sub(before))
@@ -142,14 +143,14 @@ impl State {
         increase(&mut self.more().squares, &square, ty)
     }
 
-    pub fn finish(mut self, aggregate: &Aggregate, ty: Type) -> Result<Value> {
+    pub fn finish(mut self, aggregate: &Aggregate, ty: Type, zone: Zone) -> Result<Value> {
         let mut waiting = self.more.as_mut().map(|more| std::mem::take(&mut more.waiting)).unwrap_or_default();
         waiting.sort_by(|left, right| compare_rows(&aggregate.order, &left.0, &right.0));
         if let Fold::Percentile { is_continuous } = aggregate.fold {
             waiting.retain(|(_, values)| !values.iter().any(Value::is_null));
             return percentile(&waiting, is_continuous);
         }
-        waiting.iter().try_for_each(|(_, values)| self.step(aggregate, ty, values).map(drop))?;
+        waiting.iter().try_for_each(|(_, values)| self.step(aggregate, ty, values, zone).map(drop))?;
         self.so_far(aggregate.fold, ty)
     }
 

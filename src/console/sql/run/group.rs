@@ -40,13 +40,13 @@ pub fn group(
         Groups { env: env.clone(), aggregates: aggregates.to_vec(), states: Vec::new(), budget: env.budget() };
     let firsts = if keys.is_empty() { groups.read_as_one(input)? } else { groups.read(input, keys, needed)? };
     let columns: Vec<_> = aggregates.iter().map(|(column, _)| *column).collect();
-    let mut done = 0;
+    let (mut done, zone) = (0, env.execution.session.zone);
     Ok(Box::new(firsts.map(move |chunk| {
         let (chunk, start) = (chunk?, done);
         done += chunk.rows;
         chunk.with(&columns, &mut groups.env.budget(), &mut |_, index, row| {
             let (column, aggregate) = &groups.aggregates[index];
-            std::mem::take(&mut groups.states[(start + row) * columns.len() + index]).finish(aggregate, column.ty)
+            std::mem::take(&mut groups.states[(start + row) * columns.len() + index]).finish(aggregate, column.ty, zone)
         })
     })))
 }

@@ -23,10 +23,10 @@ impl Array {
     }
 
     pub fn read(ty: Type, text: &str) -> Result<Self> {
-        Self::parse(ty, text, read)
+        Self::parse(ty, text, &read)
     }
 
-    pub fn parse(ty: Type, text: &str, parse: fn(Type, &str) -> Result<Value>) -> Result<Self> {
+    pub fn parse(ty: Type, text: &str, parse: &dyn Fn(Type, &str) -> Result<Value>) -> Result<Self> {
         let element = ty.element().unwrap_or(TEXT);
         let (lower, texts) = match ty {
             INT2VECTOR | OIDVECTOR => (0, text.split_ascii_whitespace().map(|it| Some(it.to_owned())).collect()),

@@ -1,5 +1,6 @@
 //! Dates and times in ISO form, as days and microseconds since 2000 in UTC.
 
+use super::zone::Zone;
 use super::{DATE, TIME, TIMESTAMPTZ, Type};
 use crate::console::error::{Result, SqlError};
 use crate::console::sql::errors::{bad_input, excerpt};
@@ -77,11 +78,15 @@ pub fn print(ty: Type, moment: i64) -> String {
 }
 
 pub fn parse(ty: Type, text: &str) -> Result<i64> {
+    parse_in(Zone::default(), ty, text)
+}
+
+pub fn parse_in(zone: Zone, ty: Type, text: &str) -> Result<i64> {
     let is = |word: &str| ty != TIME && text.trim_ascii().eq_ignore_ascii_case(word);
     if is("infinity") || is("-infinity") {
         return Ok(if is("infinity") { i64::MAX } else { i64::MIN });
     }
-    let written = Reader(if is("epoch") { "1970-01-01" } else { text.trim_ascii() }).moment();
+    let written = Reader(if is("epoch") { "1970-01-01 00:00Z" } else { text.trim_ascii() }).moment();
     let written = written.filter(|it| if ty == TIME { it.clock.is_some() } else { it.date.is_some() });
     let written = written.ok_or_else(|| {
         bad_input("22007", ty, text).with_hint("The console reads the ISO form: 2026-12-23 08:40:11.5+01:00.")
@@ -89,10 +94,11 @@ pub fn parse(ty: Type, text: &str) -> Result<i64> {
     let (day, micros) = written
         .checked()
         .ok_or_else(|| SqlError::new("22008", format!("date/time field value out of range: \"{}\"", excerpt(text))))?;
-    match ty {
-        DATE => checked_date(day),
-        TIME => Ok(micros),
-        _ => timestamp(day, micros - if ty == TIMESTAMPTZ { written.offset } else { 0 }),
+    match (ty, written.offset) {
+        (DATE, _) => checked_date(day),
+        (TIME, _) => Ok(micros),
+        (TIMESTAMPTZ, Some(offset)) => timestamp(day, micros - offset),
+        _ => zone.for_type(ty).moment(timestamp(day, micros)?),
     }
 }
 
@@ -102,7 +108,7 @@ struct Written {
     is_before_christ: bool,
     /// Hours, minutes and microseconds.
     clock: Option<[i64; 3]>,
-    offset: i64,
+    offset: Option<i64>,
 }
 
 impl Written {
@@ -164,7 +170,11 @@ impl Reader<'_> {
         // JDBC puts the era before the zone, PostgreSQL behind it.
         written.is_before_christ = self.eat("bc");
         self.skip_space();
-        written.offset = self.offset()?;
+        if self.eat("z") || self.eat("utc") || self.eat("gmt") {
+            written.offset = Some(0);
+        } else if self.0.starts_with(['+', '-']) {
+            written.offset = Some(self.offset()?);
+        }
         self.skip_space();
         written.is_before_christ |= !self.eat("ad") && self.eat("bc");
         self.0.is_empty().then_some(written)
@@ -182,9 +192,6 @@ impl Reader<'_> {
     }
 
     fn offset(&mut self) -> Option<i64> {
-        if self.eat("z") || self.eat("utc") || self.eat("gmt") || !self.0.starts_with(['+', '-']) {
-            return Some(0);
-        }
         let sign = if self.eat("+") || !self.eat("-") { 1 } else { -1 };
         let hours = self.number(if self.digits() == 3 { 1 } else { 2 })?;
         self.eat(":");

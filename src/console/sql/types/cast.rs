@@ -4,7 +4,8 @@ use super::array::Array;
 use super::calendar::{self, DAY, is_infinite};
 use super::interval::Interval;
 use super::numeric::Numeric;
-use super::text_form::{fitted, parse, print};
+use super::text_form::{fitted, parse};
+use super::zone::Zone;
 use super::{
     BOOL, BPCHAR, CHAR, DATE, FLOAT4, FLOAT8, INET, INT2, INT4, INT8, INTERVAL, JSON, JSONB, NAME, NUMERIC, OID,
     REGCLASS, TEXT, TIME, TIMESTAMP, TIMESTAMPTZ, Type, UNKNOWN, VARCHAR, Value,
@@ -55,7 +56,7 @@ pub fn is_implicit(from: Type, to: Type) -> bool {
 /// Whether every value stays as it is held.
 pub fn is_free(from: Type, to: Type) -> bool {
     from == to
-        || matches!((from, to), (INT2, INT4 | INT8) | (INT4, INT8) | (FLOAT4, FLOAT8) | (TIMESTAMP, TIMESTAMPTZ))
+        || matches!((from, to), (INT2, INT4 | INT8) | (INT4, INT8) | (FLOAT4, FLOAT8))
         || matches!((from, to), (TEXT | VARCHAR | NAME | CHAR, TEXT | VARCHAR | BPCHAR))
         || (from.is_reference() && to == OID)
 }
@@ -72,10 +73,10 @@ pub fn common(types: impl IntoIterator<Item = Type>) -> Result<Type, [Type; 2]> 
 }
 
 /// For the pairs that [`coercion`] allows, but for those that need the catalogue.
-pub fn cast(value: &Value, from: Type, to: Type) -> Result<Value> {
+pub fn cast(value: &Value, from: Type, to: Type, zone: Zone) -> Result<Value> {
     match value {
         _ if value.is_null() || is_free(from, to) => Ok(value.clone()),
-        _ if to.is_string() => parse(to, &as_string(value, from)),
+        _ if to.is_string() => parse(to, &as_string(&zone.print(from, value)?, from)),
         Value::Text(text) if from == JSONB && to != JSON => from_jsonb(text, to),
         Value::Text(text) => match (from.element(), to.element()) {
             (Some(old), Some(new)) if old.is_reference() || new.is_reference() => {
@@ -83,12 +84,15 @@ pub fn cast(value: &Value, from: Type, to: Type) -> Result<Value> {
             }
             (Some(old), Some(new)) => {
                 let array = Array::read(from, text)?;
-                let values = array.values.iter().map(|value| cast(value, old, new)).collect::<Result<_>>()?;
+                let values = array.values.iter().map(|value| cast(value, old, new, zone)).collect::<Result<_>>()?;
                 Ok(Array { element: new, lower: array.lower, values }.into())
             }
-            _ => parse(to, text),
+            _ => zone.parse(to, text),
         },
-        Value::Int(moment) if from.category() == 'D' => from_moment(*moment, from, to),
+        Value::Int(moment) if from.category() == 'D' => {
+            let local = from_moment(zone.for_type(from).local(*moment), from, to)?;
+            if to == TIMESTAMPTZ { zone.moment(local.int()).map(Value::Int) } else { Ok(local) }
+        }
         Value::Int(number) => from_integer(*number, from, to),
         Value::Float(number) => from_float(*number, from, to),
         Value::Numeric(number) if to.is_integer() => fitted(to, number.to_integer()?).map(Value::Int),
@@ -98,13 +102,12 @@ pub fn cast(value: &Value, from: Type, to: Type) -> Result<Value> {
     }
 }
 
-fn as_string(value: &Value, from: Type) -> String {
-    let text = print(from, value);
+fn as_string(text: &str, from: Type) -> String {
     match from {
-        BOOL => value.is_true().to_string(),
+        BOOL => (text == "t").to_string(),
         BPCHAR => text.trim_end_matches(' ').to_owned(),
         INET if !text.contains('/') => format!("{text}/{}", if text.contains(':') { 128 } else { 32 }),
-        _ => text.into_owned(),
+        _ => text.to_owned(),
     }
 }
 
@@ -112,7 +115,7 @@ fn from_jsonb(text: &str, to: Type) -> Result<Value> {
     match (text, to) {
         ("true" | "false", BOOL) => Ok((text == "true").into()),
         _ if to != BOOL && text.ends_with(|last: char| last.is_ascii_digit()) => {
-            cast(&Numeric::parse(text)?.into(), NUMERIC, to)
+            cast(&Numeric::parse(text)?.into(), NUMERIC, to, Zone::default())
         }
         _ => fail("22023", format!("cannot cast this jsonb value to type {to}")),
     }

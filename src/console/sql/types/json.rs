@@ -2,7 +2,7 @@
 
 use super::array::Array;
 use super::numeric::Numeric;
-use super::text_form::print;
+use super::zone::Zone;
 use super::{BOOL, FOREIGN, JSON, JSONB, RECORD, TIMESTAMP, TIMESTAMPTZ, Type, Value};
 use crate::console::error::{Result, SqlError};
 use crate::console::sql::errors::{bad_input, fail, refuse};
@@ -72,22 +72,26 @@ fn write(out: &mut String, text: &str) -> Result {
 }
 
 /// As `to_json` has a value.
-pub fn of(ty: Type, value: &Value) -> Result<String> {
+pub fn of(ty: Type, value: &Value, zone: Zone) -> Result<String> {
     if value.is_null() {
         return Ok("null".into());
     }
-    let text = print(ty, value);
+    let text = zone.print(ty, value)?;
     Ok(match ty {
         JSON | JSONB => text.into_owned(),
         BOOL => value.is_true().to_string(),
-        TIMESTAMP | TIMESTAMPTZ => string(&text.replacen(' ', "T", 1).replace("+00", "+00:00")),
+        TIMESTAMP | TIMESTAMPTZ => {
+            let (moment, era) = text.strip_suffix(" BC").map_or((&*text, ""), |moment| (moment, " BC"));
+            let lacks_minutes = ty == TIMESTAMPTZ && matches!(moment.bytes().nth_back(2), Some(b'+' | b'-'));
+            string(&format!("{}{}{era}", moment.replacen(' ', "T", 1), if lacks_minutes { ":00" } else { "" }))
+        }
         _ if matches!(ty, FOREIGN | RECORD) || ty.is_reference() => return refuse(format_args!("{ty} values in JSON")),
         _ if ty.category() == 'N' && ty != super::OID && text.ends_with(|last: char| last.is_ascii_digit()) => {
             text.into_owned()
         }
         _ if ty.element().is_some() => {
             let array = Array::read(ty, &text)?;
-            let elements = array.values.iter().map(|value| of(array.element, value));
+            let elements = array.values.iter().map(|value| of(array.element, value, zone));
             format!("[{}]", elements.collect::<Result<Vec<_>>>()?.join(","))
         }
         _ => string(&text),

@@ -10,6 +10,7 @@ pub mod numeric;
 pub mod order;
 pub mod text_form;
 mod value;
+pub mod zone;
 
 use rustc_hash::FxHashMap;
 use std::sync::LazyLock;

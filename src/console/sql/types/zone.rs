@@ -1,0 +1,111 @@
+//! What depends on the session's time zone. A `timestamptz` is held and handed on in UTC; the session prints it in its zone.
+
+use super::array::Array;
+use super::calendar::{self, DAY, SECOND, UNIX_EPOCH, is_infinite};
+use super::interval::Interval;
+use super::{TEXT, TIMESTAMP, TIMESTAMPTZ, Type, Value, text_form};
+use crate::console::engine::Context;
+use crate::console::error::{Result, SqlError};
+use crate::console::sql::errors::{excerpt, refuse};
+use crate::console::values;
+use chrono::{DateTime, Offset, TimeZone};
+use std::borrow::Cow;
+
+/// The last years for which changes of the clocks are listed. Every calendar that there is stands among them.
+const LAST_YEARS: std::ops::Range<i64> = 2068..2096;
+
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub struct Zone(values::Zone);
+
+impl Zone {
+    pub fn of(context: &dyn Context) -> Self {
+        Self(context.setting("TimeZone").and_then(|name| values::Zone::named(&name)).unwrap_or_default().0)
+    }
+
+    /// For `AT TIME ZONE`, where PostgreSQL reads a word like `CET` as an abbreviation, without summer time.
+    pub fn named(name: &str) -> Result<Self> {
+        if !name.contains('/') && !["utc", "gmt"].contains(&name.to_ascii_lowercase().as_str()) {
+            return refuse("abbreviations and offsets as time zones; write UTC, or a name such as Europe/Berlin");
+        }
+        let unknown = || SqlError::new("22023", format!("time zone \"{}\" not recognized", excerpt(name)));
+        values::Zone::named(name).map(|(zone, _)| Self(zone)).ok_or_else(unknown)
+    }
+
+    /// The zone that a value of this type is looked at in: all but `timestamptz` are what they show.
+    pub fn for_type(self, ty: Type) -> Self {
+        if ty == TIMESTAMPTZ { self } else { Self::default() }
+    }
+
+    /// Microseconds ahead of UTC.
+    pub fn east(self, moment: i64) -> i64 {
+        let place = match self.0 {
+            _ if is_infinite(moment) => return 0,
+            values::Zone::Fixed(seconds) => return i64::from(seconds) * SECOND,
+            values::Zone::Place(place) => place,
+        };
+        let (year, begins) = (calendar::civil(moment.div_euclid(DAY)).0, |year| calendar::days(year, 1, 1));
+        let shape = |year| (calendar::weekday(begins(year)), begins(year + 1) - begins(year));
+        let alike = || LAST_YEARS.into_iter().find(|other| shape(*other) == shape(year));
+        let listed = if year < LAST_YEARS.end { year } else { alike().unwrap_or(year) };
+        let seconds = moment.div_euclid(SECOND) + (begins(listed) - begins(year) - UNIX_EPOCH) * 86_400;
+        let time = DateTime::from_timestamp(seconds, 0).unwrap_or_default().naive_utc();
+        i64::from(place.offset_from_utc_datetime(&time).fix().local_minus_utc()) * SECOND
+    }
+
+    /// What its clocks show.
+    pub fn local(self, moment: i64) -> i64 {
+        moment + self.east(moment)
+    }
+
+    /// When they show this. A time that they skip is read as before the change, one that they repeat as after it.
+    pub fn moment(self, local: i64) -> Result<i64> {
+        if is_infinite(local) {
+            return Ok(local);
+        }
+        let (before, after) = (self.east(local - DAY), self.east(local + DAY));
+        calendar::timestamp(
+            0,
+            local - if before == after || self.east(local - after) == after { after } else { before },
+        )
+    }
+
+    /// Months and days are added to what the clocks show, the rest to the moment.
+    pub fn later(self, moment: i64, Interval { months, days, micros }: Interval) -> Result<i64> {
+        let (none, mut moment) = (Interval::default(), moment);
+        for step in [Interval { months, ..none }, Interval { days, ..none }].into_iter().filter(|step| *step != none) {
+            moment = self.moment(step.after(self.local(moment))?)?;
+        }
+        Interval { micros, ..none }.after(moment)
+    }
+
+    /// As [`text_form::parse`], with this zone for times that name none.
+    pub fn parse(self, ty: Type, text: &str) -> Result<Value> {
+        match ty {
+            _ if self == Self::default() => text_form::parse(ty, text),
+            TIMESTAMPTZ => calendar::parse_in(self, ty, text).map(Value::Int),
+            _ if ty.element() == Some(TIMESTAMPTZ) => Ok(Array::parse(ty, text, &|ty, it| self.parse(ty, it))?.into()),
+            _ => text_form::parse(ty, text),
+        }
+    }
+
+    /// As [`text_form::print`], for a value that becomes part of a text.
+    pub fn print(self, ty: Type, value: &Value) -> Result<Cow<'_, str>> {
+        Ok(match value {
+            _ if self == Self::default() => text_form::print(ty, value),
+            Value::Int(moment) if ty == TIMESTAMPTZ && !is_infinite(*moment) => {
+                let (east, local) = (self.east(*moment), calendar::print(TIMESTAMP, self.local(*moment)));
+                let (offset, era) = (calendar::print_clock(east.unsigned_abs()), local.ends_with(" BC"));
+                let (sign, era) = (if east < 0 { '-' } else { '+' }, if era { " BC" } else { "" });
+                format!("{}{sign}{}{era}", local.trim_end_matches(" BC"), offset.trim_end_matches(":00")).into()
+            }
+            Value::Text(text) if ty.element() == Some(TIMESTAMPTZ) => {
+                let mut array = Array::read(ty, text)?;
+                for value in array.values.iter_mut().filter(|value| !value.is_null()) {
+                    *value = self.print(TIMESTAMPTZ, value)?.into_owned().into();
+                }
+                Array { element: TEXT, ..array }.print().into()
+            }
+            _ => text_form::print(ty, value),
+        })
+    }
+}
