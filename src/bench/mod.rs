@@ -10,6 +10,8 @@
 pub mod backlog;
 pub mod cdc;
 pub mod ceiling;
+#[cfg(feature = "sql")]
+pub mod console;
 pub mod copy;
 pub mod daemon;
 pub mod embedded;
@@ -55,6 +57,9 @@ pub enum Bench {
     Log(log::LogBenchArgs),
     /// Kill, freeze and cut off the leader, and time how soon its standby shows a new commit
     Takeover(takeover::TakeoverArgs),
+    /// Query the same rows at the console and in PostgreSQL, and replicate beside a query that never ends
+    #[cfg(feature = "sql")]
+    Console(console::ConsoleArgs),
     /// Repeat a task at ten times the size, and compare the cost
     Scale(ScaleArgs),
 }

@@ -79,6 +79,8 @@ async fn measure(bench: Bench, out: &mut (impl io::Write + Send)) -> io::Result<
         Bench::Race(args) => bench::race::race(&args, out).await,
         Bench::Torn(args) => bench::torn::torn(&args, out).await,
         Bench::Markers(args) => bench::markers::markers(&args, out).await,
+        #[cfg(feature = "sql")]
+        Bench::Console(args) => bench::console::console(&args, out).await,
         Bench::Embedded(args) => bench::embedded::embedded(&args, out, thread).await,
         Bench::Cdc(args) => bench::cdc::cdc(&args, out, thread).await,
         Bench::Copy(args) => bench::copy::copy(&args, out).await,
