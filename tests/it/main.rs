@@ -12,6 +12,8 @@ mod cli;
 mod connections;
 #[cfg(feature = "console")]
 mod console;
+#[cfg(feature = "sql")]
+mod console_sql;
 mod coordinator_golden;
 mod coordinator_markers;
 mod coordinator_props;

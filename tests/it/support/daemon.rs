@@ -184,6 +184,15 @@ impl Daemon {
         kib << 10
     }
 
+    /// The names of its threads.
+    #[cfg(feature = "sql")]
+    pub fn threads(&self) -> Vec<String> {
+        let process = self.process.as_ref().expect("it runs");
+        let threads = std::fs::read_dir(format!("/proc/{}/task", process.id())).expect("it has threads").flatten();
+        let names = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("comm")).ok());
+        names.map(|name| name.trim_end().to_owned()).collect()
+    }
+
     /// What its data folder takes, in bytes.
     pub fn on_disk(&self) -> u64 {
         let output = Command::new("du").arg("-sB1").arg(self.data()).output().expect("du runs");
