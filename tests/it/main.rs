@@ -29,6 +29,10 @@ mod features;
 mod full_disk;
 #[cfg(feature = "full")]
 mod helm;
+mod local_anomalies;
+mod local_life;
+mod local_service;
+mod local_values;
 #[cfg(feature = "full")]
 mod log_engines;
 mod log_owners;

@@ -205,10 +205,14 @@ impl Daemon {
         std::fs::read_to_string(self.folder.path().join("log")).unwrap_or_default()
     }
 
+    pub fn admin_url(&self) -> String {
+        format!("http://127.0.0.1:{}", self.admin)
+    }
+
     /// Runs a command against it.
     pub fn ask(&self, arguments: &[&str]) -> Output {
         let mut command = binary();
-        command.args(arguments).arg("--admin").arg(format!("http://127.0.0.1:{}", self.admin));
+        command.args(arguments).arg("--admin").arg(self.admin_url());
         tokio::task::block_in_place(|| command.output().expect("the binary runs"))
     }
 

@@ -6,6 +6,7 @@ pub mod constellation;
 pub mod daemon;
 #[allow(dead_code, reason = "the laboratory uses the rest")]
 pub mod ends;
+pub mod local;
 #[cfg(feature = "full")]
 pub mod log_server;
 pub mod pace;
