@@ -25,6 +25,7 @@ pub mod race;
 pub mod report;
 pub mod scale;
 pub mod server;
+pub mod tablet;
 pub mod takeover;
 pub mod torn;
 mod transfers;
@@ -48,6 +49,8 @@ pub enum Bench {
     Markers(markers::MarkersArgs),
     /// Apply transactions from gRPC sources to embedded tablets, compared with writing to the store directly
     Embedded(EmbeddedArgs),
+    /// Commit and read tables of one's own, beside the bare store with the same durability
+    Tablet(tablet::TabletArgs),
     /// Read a CDC service that only replays, beside a client that throws its records away
     Cdc(CdcArgs),
     /// Copy a server's rows into embedded tablets beside `pg_dump | psql`, then drain a backlog beside `pg_recvlogical`

@@ -82,6 +82,7 @@ async fn measure(bench: Bench, out: &mut (impl io::Write + Send)) -> io::Result<
         #[cfg(feature = "sql")]
         Bench::Console(args) => bench::console::console(&args, out).await,
         Bench::Embedded(args) => bench::embedded::embedded(&args, out, thread).await,
+        Bench::Tablet(args) => Box::pin(bench::tablet::tablet(&args, out, thread)).await,
         Bench::Cdc(args) => bench::cdc::cdc(&args, out, thread).await,
         Bench::Copy(args) => bench::copy::copy(&args, out).await,
         #[cfg(feature = "shared-log")]

@@ -77,7 +77,12 @@ impl Pipeline {
         let components = Components {
             leadership: Leadership::Here {
                 log: Box::new(SledLog::new(plan.data_dir.join("log"))),
-                settings: Settings { commit_order: CommitOrder::CommonClock, gate: plan.gate, ..Settings::default() },
+                settings: Settings {
+                    commit_order: CommitOrder::CommonClock,
+                    gate: plan.gate,
+                    is_without_source: plan.source_tablets.is_empty(),
+                    ..Settings::default()
+                },
             },
             tablets: Tablets::new(tablets, true),
             sources,
@@ -91,6 +96,11 @@ impl Pipeline {
         let reader = inspector.reader().ok_or("the applier does not lead")?;
         let inspected = Arc::new(Inspected::new(inspector.clone(), false));
         Ok(Self { applier: Mutex::new(applier), reader, inspector, inspected, workers: ended })
+    }
+
+    #[must_use]
+    pub fn inspector(&self) -> &Inspector {
+        &self.inspector
     }
 }
 

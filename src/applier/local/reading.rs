@@ -13,6 +13,7 @@ use crate::tablet::{KeyRange, LocalRead, LocalRows, ReadRequest};
 use bytes::Bytes;
 use byteview::ByteView;
 use futures::FutureExt;
+use futures::future::try_join_all;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,6 +31,19 @@ impl LocalTransaction {
             ReadRequest { table: table.id(), at, key: Some(key.clone()), after: None, history: false, max_bytes: 0 };
         let page = self.read_replicated(self.reach.place_of(table.id(), &key.0)?, request).await?;
         Ok(page.get(0).map(|found| found.row.into()))
+    }
+
+    /// As [`Self::get`], with one call for each tablet of a table of one's own.
+    ///
+    /// # Errors
+    /// As [`Self::get`].
+    pub async fn get_all(&self, table: &AnyTable, keys: &[Key]) -> Result<Vec<Option<ByteView>>, LocalError> {
+        match table {
+            AnyTable::Local(_) => {
+                self.rows_of(table.id(), &keys.iter().map(|key| &key.0[..]).collect::<Vec<_>>(), true).await
+            }
+            AnyTable::Replicated(_) => try_join_all(keys.iter().map(|key| self.get(table, key))).await,
+        }
     }
 
     /// The rows of a table of one's own under these keys; without their cells unless `whole`.
@@ -72,10 +86,12 @@ impl LocalTransaction {
         routed.sort_unstable();
         let runs: Vec<_> =
             routed.chunk_by(|one, other| one.0 == other.0).flat_map(|run| run.chunks(LOCAL_KEYS_AT_ONCE)).collect();
-        for run in runs {
+        let read = |run: &&[(usize, &[u8], usize)]| {
             let keys = run.iter().map(|(_, key, _)| Key(Bytes::copy_from_slice(key))).collect();
-            let page =
-                self.read_local(run[0].0, LocalRead { table, at, rows: LocalRows::Keys { keys, whole } }).await?;
+            self.read_local(run[0].0, LocalRead { table, at, rows: LocalRows::Keys { keys, whole } })
+        };
+        let reads: Vec<_> = runs.iter().map(read).collect();
+        for (run, page) in runs.into_iter().zip(try_join_all(reads).await?) {
             let mut versions = page.iter().peekable();
             for (_, key, number) in run {
                 if let Some(version) = versions.next_if(|version| version.key == *key) {
