@@ -12,6 +12,7 @@ mod circumstances;
 mod determinism;
 mod fuzz;
 mod liveness;
+mod local;
 mod mutants;
 mod published;
 mod report;
@@ -27,6 +28,7 @@ const CAMPAIGNS: &[Campaign] = &[
     ("tables", sim::run_tables),
     ("determinism", determinism::run),
     ("liveness", liveness::run),
+    ("local", local::run),
     ("bugs", bugs::run),
     ("published", published::run),
     ("fuzz", fuzz::run),

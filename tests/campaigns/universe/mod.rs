@@ -10,6 +10,7 @@ pub mod draft;
 pub mod faults;
 pub mod history;
 pub mod leader;
+pub mod local;
 pub mod nemesis;
 pub mod network;
 pub mod plan;
@@ -137,20 +138,22 @@ pub fn note_panics() {
 
 /// Runs a seed.
 pub fn run(ask: Ask) -> Outcome {
-    let seed = ask.seed;
+    let (mut outcome, panics) = simulate(ask.seed, async { Universe::new(&ask).live(ask.seed, ask.mode).await });
+    outcome.broken.extend(panics);
+    outcome
+}
+
+/// Runs a life in virtual time, its tasks scheduled by the seed; answers its panics, too.
+pub fn simulate<T>(seed: u64, life: impl Future<Output = T>) -> (T, Vec<String>) {
     PANICS.with_borrow_mut(Vec::clear);
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_time().start_paused(true);
     #[cfg(tokio_unstable)]
     builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_be_bytes()));
     let runtime = builder.build().unwrap();
-    let mut outcome = runtime.block_on(async {
-        let universe = Universe::new(&ask);
-        universe.live(seed, ask.mode).await
-    });
+    let outcome = runtime.block_on(life);
     drop(runtime);
-    outcome.broken.extend(PANICS.with_borrow_mut(std::mem::take).into_iter().map(|panic| format!("panic: {panic}")));
-    outcome
+    (outcome, PANICS.with_borrow_mut(std::mem::take).into_iter().map(|panic| format!("panic: {panic}")).collect())
 }
 
 /// Everything in a run.

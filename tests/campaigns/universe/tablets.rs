@@ -7,6 +7,7 @@ use super::properties::aged;
 use super::storage::SimStore;
 use super::world::World;
 use async_trait::async_trait;
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -15,13 +16,13 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use untorn::coordinator::{Decided, Work};
-use untorn::record::{Epoch, HybridTime, LogPosition, ReplicaTabletId, Row, SourceTabletId};
+use untorn::record::{Epoch, HybridTime, LocalBatch, LogPosition, PackedRows, ReplicaTabletId, Row, SourceTabletId};
 use untorn::tablet::engine::{Engine, TabletOptions, start};
 use untorn::tablet::keys::KeyKind as Kept;
 use untorn::tablet::store::Read;
 use untorn::tablet::{
-    Announced, Applied, ApplyBatch, ChunkBatch, CopyBatch, DropChunks, FillRequest, ProvisionalBatch, ReadPage,
-    ReadRequest, RefusedWrite, Stored, StreamMark, TabletError, TabletLeader, TabletStats,
+    Announced, Applied, ApplyBatch, ChunkBatch, CopyBatch, DropChunks, FillRequest, LocalRead, ProvisionalBatch,
+    ReadPage, ReadRequest, RefusedWrite, Stored, StreamMark, TabletError, TabletLeader, TabletStats, TrimStep, Trimmed,
 };
 
 struct Running {
@@ -398,6 +399,30 @@ impl TabletLeader for TabletClient {
         self.call("a read", move |engine| {
             let request = request.clone();
             Box::pin(async move { engine.read(request).await })
+        })
+        .await
+    }
+
+    async fn store_local(&self, batch: LocalBatch) -> Result<(), TabletError> {
+        self.call("local writes", move |engine| {
+            let batch = batch.clone();
+            Box::pin(async move { engine.store_local(batch).await })
+        })
+        .await
+    }
+
+    async fn read_local(&self, request: LocalRead) -> Result<PackedRows, TabletError> {
+        self.call("a local read", move |engine| {
+            let request = request.clone();
+            Box::pin(async move { engine.read_local(request).await })
+        })
+        .await
+    }
+
+    async fn trim_local(&self, step: TrimStep) -> Result<(Trimmed, Option<Bytes>), TabletError> {
+        self.call("trim", move |engine| {
+            let step = step.clone();
+            Box::pin(async move { engine.trim_local(step).await })
         })
         .await
     }

@@ -1,0 +1,249 @@
+//! A client: it appends to lists, moves money, deletes, reads, dawdles, and writes down what it saw.
+
+use super::{Cluster, TABLES};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+use untorn::applier::ScanAt;
+use untorn::applier::local::{LocalChange, LocalTransaction, TransactionOutcome};
+use untorn::local::{LocalError, Reason};
+use untorn::record::HybridTime;
+use untorn::tablet::KeyRange;
+
+/// A table's place in [`TABLES`], and a row's id.
+pub(super) type Place = (usize, i64);
+pub(super) const LISTS: usize = 0;
+pub(super) const ACCOUNTS: usize = 1;
+
+#[derive(Debug)]
+pub(super) enum Step {
+    Read(Place, Option<String>),
+    Scanned(usize, Vec<(i64, String)>),
+    Wrote(Place, Option<String>),
+    /// Its write was refused, and who was named.
+    Lost(Place, Option<String>),
+}
+
+#[derive(Debug)]
+pub(super) struct Attempt {
+    pub(super) begun: Instant,
+    pub(super) snapshot: HybridTime,
+    pub(super) is_past: bool,
+    /// With when it was asked for, and when it came.
+    pub(super) id: Option<(String, Instant, Instant)>,
+    pub(super) steps: Vec<Step>,
+    /// When its commit was sent.
+    pub(super) committing: Option<Instant>,
+    /// What it was told, and when: by the commit, then by asking.
+    pub(super) told: Vec<(TransactionOutcome, Instant)>,
+}
+
+impl Attempt {
+    pub(super) fn rows_seen(&self) -> usize {
+        self.steps.iter().map(|step| if let Step::Scanned(_, rows) = step { rows.len() } else { 0 }).sum()
+    }
+
+    pub(super) fn writes(&self) -> BTreeMap<Place, Option<String>> {
+        self.steps
+            .iter()
+            .filter_map(|step| if let Step::Wrote(at, value) = step { Some((*at, value.clone())) } else { None })
+            .collect()
+    }
+}
+
+struct Session<'a> {
+    cluster: &'a Cluster,
+    transaction: Arc<LocalTransaction>,
+    attempt: Attempt,
+}
+
+type Done<T = ()> = Result<T, LocalError>;
+
+impl<'a> Session<'a> {
+    async fn begin(cluster: &'a Cluster, at: ScanAt) -> Done<Self> {
+        let transaction = cluster.tables().await.begin(at)?;
+        let (snapshot, is_past) = (transaction.snapshot(), at != ScanAt::Safe);
+        let attempt = Attempt {
+            begun: Instant::now(),
+            snapshot,
+            is_past,
+            id: None,
+            steps: Vec::new(),
+            committing: None,
+            told: Vec::new(),
+        };
+        Ok(Self { cluster, transaction, attempt })
+    }
+
+    fn place(&self, table: usize) -> Place {
+        // Negative ones, too, and of several lengths.
+        (table, (self.cluster.world.chance(|chance| chance.below(self.cluster.keys)) as i64 - 2) * 97)
+    }
+
+    async fn read(&mut self, at: Place) -> Done<Option<String>> {
+        let table = self.transaction.table(TABLES[at.0])?;
+        let row = self.transaction.get(&table, &table.key(&[at.1.to_string().into()])?).await?;
+        let value = row.map(|row| String::from_utf8_lossy(table.cells(&row)[1].unwrap()).into_owned());
+        self.attempt.steps.push(Step::Read(at, value.clone()));
+        Ok(value)
+    }
+
+    async fn scan(&mut self, place: usize) -> Done {
+        let table = self.transaction.table(TABLES[place])?;
+        let (mut scan, mut rows) = (self.transaction.scan(&table, KeyRange::default(), None)?, Vec::new());
+        while let Some(page) = scan.next().await? {
+            let text = |cell: Option<&[u8]>| String::from_utf8_lossy(cell.unwrap()).into_owned();
+            rows.extend(
+                page.iter()
+                    .map(|row| table.cells(row.row))
+                    .map(|cells| (text(cells[0]).parse::<i64>().unwrap(), text(cells[1]))),
+            );
+        }
+        self.attempt.steps.push(Step::Scanned(place, rows));
+        Ok(())
+    }
+
+    async fn write(&mut self, at: Place, value: Option<String>) -> Done {
+        if self.attempt.id.is_none() {
+            let asked = Instant::now();
+            self.attempt.id = Some((self.transaction.id().await?, asked, Instant::now()));
+        }
+        let change = match &value {
+            Some(value) => LocalChange::Put(vec![Some(at.1.to_string().into()), Some(value.clone().into())]),
+            None => LocalChange::Delete(vec![at.1.to_string().into()]),
+        };
+        let written = self.transaction.write(&self.transaction.table(TABLES[at.0])?, &[change]).await;
+        match &written {
+            Ok(()) => self.attempt.steps.push(Step::Wrote(at, value)),
+            Err(LocalError { conflict: Some(conflict), .. }) => {
+                self.attempt.steps.push(Step::Lost(at, conflict.1.clone()))
+            }
+            Err(_) => {}
+        }
+        written
+    }
+
+    async fn transfer(&mut self) -> Done {
+        let amount = self.cluster.world.chance(|chance| chance.between(1, 9)) as i64;
+        for change in [-amount, amount] {
+            let at = self.place(ACCOUNTS);
+            let balance = self.read(at).await?.map_or(0, |balance| balance.parse::<i64>().unwrap()) + change;
+            // An empty account has no row.
+            self.write(at, (balance != 0).then(|| balance.to_string())).await?;
+        }
+        Ok(())
+    }
+
+    async fn step(&mut self, mark: &str) -> Done {
+        let world = &self.cluster.world;
+        let longest = self.cluster.settings.max_transaction_duration.as_millis() as u64;
+        match world.chance(|chance| chance.below(if self.attempt.is_past { 3 } else { 9 })) {
+            0 => self.scan(world.chance(|chance| chance.below(2))).await,
+            1 => self.read(self.place(world.chance(|chance| chance.below(2)))).await.map(drop),
+            2 => {
+                world.sleep_ms(1, 2 * longest).await;
+                Ok(())
+            }
+            3..6 => self.transfer().await,
+            _ => {
+                let at = self.place(LISTS);
+                let list = self.read(at).await?.unwrap_or_default();
+                self.write(at, (list.len() < 80).then(|| format!("{list} {mark}"))).await
+            }
+        }
+    }
+
+    async fn transact(&mut self, mark: &str) -> Done {
+        for _ in 0..self.cluster.world.chance(|chance| chance.between(1, 4)) {
+            self.step(mark).await?;
+        }
+        if self.attempt.id.is_none() || self.cluster.world.chance(|chance| chance.happens(0.05)) {
+            return Ok(());
+        }
+        self.attempt.committing = Some(Instant::now());
+        // Some clients vanish while they commit.
+        let patience =
+            self.cluster.world.chance(|chance| if chance.happens(0.1) { chance.skewed(1, 200) } else { 1 << 20 });
+        let Ok(committed) = tokio::time::timeout(Duration::from_millis(patience), self.transaction.commit()).await
+        else {
+            return Ok(());
+        };
+        match &committed {
+            Ok(time) => self.attempt.told.push((TransactionOutcome::Committed(*time), Instant::now())),
+            Err(error) if error.reason != Reason::OutcomeUnknown => {
+                self.attempt.told.push((TransactionOutcome::Aborted, Instant::now()))
+            }
+            Err(_) => {}
+        }
+        committed.map(drop)
+    }
+}
+
+pub(super) async fn work(cluster: Arc<Cluster>, client: usize) {
+    let world = &cluster.world;
+    for number in (0..).take_while(|_| !cluster.is_over.load(Relaxed)) {
+        world.sleep_ms(5, 300).await;
+        let past =
+            HybridTime::from_micros(world.now().micros() - world.chance(|chance| chance.skewed(1_000, 40_000_000)));
+        let at = if world.chance(|chance| chance.happens(0.1)) { ScanAt::Time(past) } else { ScanAt::Safe };
+        // The clock may have gone back across a restart: then only what lies below a commit never changes.
+        let is_closed =
+            |time| cluster.history.lock().unwrap().iter().any(|earlier| !earlier.is_past && earlier.snapshot >= time);
+        let at = if matches!(at, ScanAt::Time(time) if !is_closed(time)) { ScanAt::Safe } else { at };
+        let Ok(mut session) = Session::begin(&cluster, at).await else { continue };
+        let ended = session.transact(&format!("{client}.{number}")).await;
+        world.reached(match ended.as_ref().map_err(|error| error.reason) {
+            Ok(()) if session.attempt.told.is_empty() => "a transaction only reads, or its client vanishes",
+            Ok(()) => "a commit",
+            Err(Reason::Conflict) => "a conflict",
+            Err(Reason::Expired) => "a transaction expires",
+            Err(Reason::OutcomeUnknown) => "a commit is not answered",
+            Err(Reason::TimeNotKept) => "a time was collected",
+            Err(_) => "another error",
+        });
+        // A leader that was replaced pins nothing.
+        let is_pinned = !session.attempt.is_past
+            && !world.is_active(super::Kind::LeaderChange)
+            && world.all_reached().get("a leader has ended").is_none();
+        match ended {
+            Err(error) if error.reason == Reason::TimeNotKept && is_pinned => {
+                world.broken(format!("an open snapshot: {error}"))
+            }
+            _ => world.event((), || format!("client {client}: {ended:?} {:?}", session.attempt)),
+        }
+        let Session { attempt, .. } = session;
+        cluster.history.lock().unwrap().push(attempt);
+        ask_for_outcome(&cluster).await;
+        if world.chance(|chance| chance.happens(0.02)) {
+            cluster.tables().await.trim().await.ok();
+        }
+    }
+}
+
+/// Of the newest transaction, or of any.
+async fn ask_for_outcome(cluster: &Cluster) {
+    let attempts = cluster.history.lock().unwrap().len();
+    let place = cluster.world.chance(|chance| if chance.happens(0.5) { attempts - 1 } else { chance.below(attempts) });
+    let Some((id, ..)) = cluster.history.lock().unwrap()[place].id.clone() else { return };
+    let tables = cluster.tables().await;
+    let asked = Instant::now();
+    match tables.outcome(&id).await {
+        Ok(outcome) => cluster.history.lock().unwrap()[place].told.push((outcome, asked.max(Instant::now()))),
+        Err(error) if error.reason == Reason::Unavailable => {}
+        Err(error) => cluster.world.broken(format!("the outcome of {id}: {error}")),
+    }
+}
+
+pub(super) async fn read_everything(cluster: &Cluster) -> Attempt {
+    loop {
+        if let Ok(mut session) = Session::begin(cluster, ScanAt::Safe).await
+            && session.scan(LISTS).await.is_ok()
+            && session.scan(ACCOUNTS).await.is_ok()
+        {
+            return session.attempt;
+        }
+        sleep(Duration::from_secs(1)).await;
+    }
+}
