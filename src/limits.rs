@@ -573,7 +573,7 @@ pub const LOCAL_JSON_DEPTH_MAX: usize = 128;
 pub const LOCAL_OPEN_MAX: usize = 100_000;
 /// Transactions that were aborted, of which the gRPC service still knows why.
 pub const LOCAL_ENDED_KEPT: usize = 16_384;
-/// How often the log hears of open transactions while there are any.
+/// How often the log hears of open transactions while there are any, and safe time moves where there is no source.
 pub const LOCAL_HORIZON_EVERY: Duration = Duration::from_secs(1);
 /// How far ahead the log allows ids: several times [`LOCAL_HORIZON_EVERY`], so that a busy leader never waits for it.
 pub const LOCAL_IDS_AHEAD: Duration = Duration::from_secs(3);

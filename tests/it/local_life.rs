@@ -200,3 +200,21 @@ async fn tablet_servers_are_a_source() {
     let (first, client) = started(&format!("[replica]\nkind = 'grpc'\n{}", entries("replica", port))).await;
     follow(first, client, &entries("source", port)).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_source_that_comes_after_local_commits_is_shown_whole_or_not_at_all() {
+    let ((first, upstream), (mut second, client)) = tokio::join!(started(""), started("[local]\nschema = 'mine'\n"));
+    for client in [&upstream, &client] {
+        client.create_table("t", columns("id int*")).await.unwrap();
+        put(client, "t", &rows((0..100).map(|id| [id]))).await;
+    }
+    second.terminate();
+    second.reconfigure(&format!(
+        "[source]\nkind = 'cdc'\n[[source.tablets]]\nname = 'r0'\nurl = '{}'\n",
+        first.admin_url()
+    ));
+    second.start();
+    // The first commits nothing more.
+    let shown = eventually("the copy", async || client.transaction("").scan("local.t", &[], &[], 0).await.ok()).await;
+    assert_eq!(shown.len(), 100);
+}

@@ -6,6 +6,7 @@ use super::reading::ReadPoints;
 use super::{Coordinator, invariants};
 use crate::coordinator::log::{CommitOrder, Item, Outcome};
 use crate::coordinator::state::{Missing, ReadPoint, Start, State, Transaction, Undecided};
+use crate::limits::LOCAL_HORIZON_EVERY;
 use crate::planted::{Bug, planted};
 use crate::record::{HybridTime, OpId, SourceTabletId, TransactionId};
 use std::collections::BTreeMap;
@@ -158,8 +159,7 @@ impl Decider<'_> {
     /// the first one the time at which the start was over: later commits are given later ones.
     fn safe_time(&self, now: HybridTime) -> Option<HybridTime> {
         if self.is_without_source && self.log.state().streams.is_empty() {
-            // A next replica of the tables of one's own shows nothing without one.
-            return Some(self.log.state().local.last().time).filter(|time| *time > HybridTime::MIN);
+            return self.local_safe_time(now);
         }
         if self.log.state().commit_order != CommitOrder::CommonClock {
             let nothing_yet = self.log.state().last_time == HybridTime::MIN;
@@ -181,5 +181,13 @@ impl Decider<'_> {
         };
         let undecided = self.log.state().undecided.first().map(|(time, _)| time.previous());
         Some(undecided.map_or(heard, |time| time.min(heard)))
+    }
+
+    /// Without a source: a next replica of the tables of one's own needs one, which also moves while nothing commits.
+    fn local_safe_time(&self, now: HybridTime) -> Option<HybridTime> {
+        let state = self.log.state();
+        let is_stale = |(_, safe): (_, HybridTime)| safe.seconds_behind(now) >= LOCAL_HORIZON_EVERY.as_secs_f64();
+        let idle = if state.safe.is_none_or(is_stale) { now } else { HybridTime::MIN };
+        (state.local.created > 0).then(|| state.local.last().time.max(idle))
     }
 }

@@ -150,7 +150,9 @@ impl State {
     fn fold_generation_begun(&mut self, first: SourceTabletId) {
         let before = std::mem::replace(&mut self.generation.first, first);
         if !self.generation.is_joining() {
-            (self.generation.begun_at, self.generation.is_write_lost) = (self.position, false);
+            // A safe time before the first generation is that of a log without a source: it has none of this one's rows.
+            let lacks_rows = first == SourceTabletId(0) && self.safe.is_some();
+            (self.generation.begun_at, self.generation.is_write_lost) = (self.position, lacks_rows);
         }
         let shown = self.generation.joining.map_or(before, |joining| joining.shown);
         self.generation.joining = Some(JoiningGeneration { since: HybridTime::MIN, shown });
