@@ -185,6 +185,10 @@ async fn follow(mut first: Daemon, client: LocalClient, source: &str) {
     client.create_table("t", columns("name text*, flag bool")).await.unwrap();
     put(&client, "t", &rows([["a", "yes"]])).await;
     assert_eq!(equal(1).await, ["a,t"]);
+    client.drop_table("t").await.unwrap();
+    client.create_table("t", columns("id numeric*, note text")).await.unwrap();
+    put(&client, "t", &rows([[1, 2], [3, 4]])).await;
+    assert_eq!(equal(2).await, ["1,2", "3,4"], "it has its first columns again");
 }
 
 #[tokio::test(flavor = "multi_thread")]

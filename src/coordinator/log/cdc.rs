@@ -1,6 +1,6 @@
 //! What the log keeps of a CDC service beside its records. `state/generation.rs` and `state/disputes.rs` have the rules.
 
-use crate::record::{HybridTime, OpId, SourceTabletId, SourceTransactionId};
+use crate::record::{HybridTime, OpId, SourceTabletId, SourceTransactionId, TableId};
 use serde::{Deserialize, Serialize};
 
 /// One thing that the log says of a source with a common clock.
@@ -51,6 +51,12 @@ pub enum CdcItem {
     /// An operator gave the transaction up: it is aborted, whatever its records say.
     GivenUp {
         transaction: SourceTransactionId,
+    },
+    /// The highest version that the service has given a table, and the log's version of those columns: it has them now.
+    Columns {
+        table: TableId,
+        source_version: u32,
+        version: u32,
     },
 }
 

@@ -59,7 +59,7 @@ impl PublishedTable {
 /// What a stream says of a table that it is about to send changes of, beside the columns that the log numbers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Spoken {
-    /// What tells the table from another one of its name.
+    /// What tells the table from another one of its name. Of a CDC service: its version of the columns.
     pub relation: u32,
     /// What its rows are found by where they have no key: everything that they hold. No columns where they have a key, or are
     /// never changed. Those that are gone by now have no number.

@@ -1,7 +1,7 @@
 //! Tables as streams and publications speak of them: what makes a copy necessary, and what hides rows until it is there.
 
 use super::{Coordinator, Promise, distributed};
-use crate::coordinator::log::{CopyState, Item, PublishedColumn, PublishedTable, Scope, Spoken};
+use crate::coordinator::log::{CdcItem, CommitOrder, CopyState, Item, PublishedColumn, PublishedTable, Scope, Spoken};
 use crate::coordinator::state::{Refused, TableCopy};
 use crate::planted::{Bug, planted};
 use crate::record::{Column, Epoch, HybridTime, OpId, SourceTabletId, TableId, TableSchema};
@@ -36,6 +36,9 @@ impl Coordinator {
         if !is_known {
             self.log.add(now, Item::Table { table, name: name.to_owned(), version, columns: columns.clone() });
         }
+        if let Some((_, spoken)) = spoken.as_ref().filter(|_| self.state().commit_order == CommitOrder::CommonClock) {
+            self.keep_newest_columns(now, table, (spoken.relation, version), is_known);
+        }
         let promise = self.log.promise(TableSchema { table, name: name.to_owned(), version, columns });
         // The last word of a stream that has left may come late: nobody would make the copy that it asks for.
         let heard =
@@ -46,6 +49,18 @@ impl Coordinator {
             }
             _ => promise,
         }
+    }
+
+    /// A CDC service's table has the columns of its highest version, in whatever order they come, and also if it had them before.
+    fn keep_newest_columns(&mut self, now: HybridTime, table: TableId, told: (u32, u32), is_known: bool) {
+        let newest = self.state().tables.source_versions.get(&table).copied();
+        let (source_version, version) = match newest {
+            // Most tables only ever have their first.
+            _ if told.0 > newest.map_or(1, |(highest, _)| highest) => told,
+            Some(newest) if !is_known => newest,
+            _ => return,
+        };
+        self.log.add(now, Item::Cdc(CdcItem::Columns { table, source_version, version }));
     }
 
     /// The stream is about to speak of a table. Whether that hides it; else nobody has to wait until the log knows: after a
@@ -193,7 +208,7 @@ fn asked_by(copy: &TableCopy, scope: &Scope, table: &PublishedTable) -> WantedCo
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::coordinator::{CommitOrder, Settings};
+    use crate::coordinator::Settings;
     use crate::record::Epoch;
 
     #[test]

@@ -124,6 +124,11 @@ impl State {
                 }
             }
             CdcItem::CopyShown { time } => self.fold_source_copy_shown(*time),
+            CdcItem::Columns { table, source_version, version } => {
+                self.tables.source_versions.insert(*table, (*source_version, *version));
+                self.tables.spoken(*table, *version, true);
+                self.agenda.reshaped(*table);
+            }
             CdcItem::WriteLost => self.generation.is_write_lost = true,
             CdcItem::Adopted { name, adoption } => _ = self.adopted.insert(name.clone(), adoption.clone()),
             CdcItem::Retired { stream, successors } => self.fold_split(*stream, successors),
@@ -157,6 +162,8 @@ impl State {
         let shown = self.generation.joining.map_or(before, |joining| joining.shown);
         self.generation.joining = Some(JoiningGeneration { since: HybridTime::MIN, shown });
         self.generation.copy = None;
+        // The service may be a new one, which counts from the start.
+        self.tables.source_versions.clear();
         self.generation.doubted.clear();
         self.disputes = super::Disputes::default();
         // The new streams may carry the same transactions again, so all must go.

@@ -8,7 +8,7 @@ use crate::record::codec::{self, CodecError};
 /// The version byte of snapshots.
 pub const SNAPSHOT_VERSION: u8 = 10;
 
-/// That of snapshots without anything of tables of one's own.
+/// That of snapshots without anything of tables of one's own, and without a CDC service's later versions of columns.
 const REPLICATED_VERSION: u8 = 9;
 
 /// That of snapshots without markers and without anything of a [`crate::coordinator::CdcItem`]. Older programs read them, too.
@@ -18,14 +18,14 @@ impl State {
     /// # Errors
     /// The bytes are damaged, newer than this build, or older than it reads.
     pub(crate) fn restore(position: LogPosition, bytes: &[u8]) -> Result<Self, CodecError> {
-        let ((beside, (generation, adopted, disputes, markers)), local) = match bytes.first() {
+        let ((beside, (generation, adopted, disputes, markers)), (local, source_versions)) = match bytes.first() {
             Some(..=PLAIN_VERSION) => ((codec::decode(PLAIN_VERSION, bytes)?, Default::default()), Default::default()),
             Some(&REPLICATED_VERSION) => (codec::decode(REPLICATED_VERSION, bytes)?, Default::default()),
             _ => codec::decode(SNAPSHOT_VERSION, bytes)?,
         };
         let (mut state, released, absences, open_names, scopes, returned): (Self, _, _, _, _, _) = beside;
         state = Self { released, absences, open_names, scopes, generation, adopted, disputes, markers, local, ..state };
-        state.tables.returned = returned;
+        (state.tables.returned, state.tables.source_versions) = (returned, source_versions);
         if planted(Bug::SnapshotWithoutUndecided) {
             state.streams.iter_mut().for_each(|stream| stream.places.clear());
             state.undecided.clear();
@@ -44,8 +44,9 @@ impl State {
         let beside = (self, &self.released, &self.absences, &self.open_names, &self.scopes, &self.tables.returned);
         let more = (&self.generation, &self.adopted, &self.disputes, &self.markers);
         let new = Self::default();
-        if self.local != new.local {
-            codec::encode(SNAPSHOT_VERSION, &((beside, more), &self.local))
+        let newest = (&self.local, &self.tables.source_versions);
+        if newest != (&new.local, &new.tables.source_versions) {
+            codec::encode(SNAPSHOT_VERSION, &((beside, more), newest))
         } else if more == (&new.generation, &new.adopted, &new.disputes, &new.markers) {
             codec::encode(PLAIN_VERSION, &beside)
         } else {

@@ -33,6 +33,9 @@ pub(crate) struct Tables {
     /// Tables that have the columns of an earlier version again, and which. Beside the rest in a snapshot.
     #[serde(skip)]
     pub(super) returned: BTreeMap<TableId, u32>,
+    /// See [`crate::coordinator::CdcItem::Columns`]. Beside the rest in a snapshot.
+    #[serde(skip)]
+    pub(crate) source_versions: BTreeMap<TableId, (u32, u32)>,
 }
 
 impl Tables {

@@ -1,6 +1,7 @@
 //! A service's tables, and its rows under the catalog's numbers.
 
 use super::fault::RecordFault;
+use crate::coordinator::Spoken;
 use crate::proto::cdc as pb;
 use crate::proto::wire::Malformed;
 use crate::record::{Column, Key, Row, TableId, TableSchema};
@@ -50,7 +51,8 @@ impl AnnouncedTables {
             return Err(breaks(format!("version {version} of table {name:?} has other columns than before")));
         }
         let ours = columns.iter().cloned().map(Column::from).collect();
-        let numbered = self.catalog.table(&name, ours, None).await.map_err(RecordFault::Catalog)?;
+        let spoken = Spoken { relation: version, content: Vec::new() };
+        let numbered = self.catalog.table(&name, ours, Some(spoken)).await.map_err(RecordFault::Catalog)?;
         let keys = columns.iter().enumerate().filter(|(_, column)| column.key).map(|(place, _)| place).collect();
         let table = self.known.entry(name.clone());
         let table = table.or_insert_with(|| KnownTable { id: numbered.table, name, versions: FxHashMap::default() });

@@ -113,6 +113,7 @@ fn cdc(state: &State, item: &CdcItem) -> String {
         CdcItem::GenerationBegun { .. } => "a generation begins".into(),
         CdcItem::Subscribed { since } => format!("whole above {}", time(*since)),
         CdcItem::CopyNamed { time: at, .. } => format!("the copy is of {}", time(*at)),
+        CdcItem::Columns { table, version, .. } => format!("{table} has the columns of version {version}"),
         CdcItem::CopyListed { stream } => format!("{} has listed its tables", state.stream_name(*stream)),
         CdcItem::CopyShown { time: from } => format!("SHOW the copy from {}", time(*from)),
         CdcItem::WriteLost => "a write is lost".into(),
