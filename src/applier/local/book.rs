@@ -124,13 +124,13 @@ impl LocalBook {
         Ok(LocalTransactionId { time: HybridTime::from_u64(time), node: Epoch(node) })
     }
 
-    /// Takes room for writes.
-    pub(super) fn hold(&self, bytes: usize) -> Result<(), LocalError> {
+    pub(super) fn hold(&self, bytes: usize) -> Result<Room<'_>, LocalError> {
         let most = self.settings.memory;
         let taken = self.held.fetch_update(Relaxed, Relaxed, |held| Some(held + bytes).filter(|held| *held <= most));
-        taken.map(drop).map_err(|held| {
+        taken.map(|_| Room { book: self, bytes }).map_err(|held| {
             Reason::Exhausted.error(format!(
-                "open transactions hold {held} bytes of writes, and local.memory is {most}: commit in smaller parts, or raise that key"
+                "these writes take {bytes} bytes beside the {held} of open transactions, and local.memory is {most}: commit in \
+                 smaller parts, or raise that key"
             ))
         })
     }
@@ -141,5 +141,24 @@ impl LocalBook {
 
     pub(super) fn held(&self) -> usize {
         self.held.load(Relaxed)
+    }
+}
+
+/// Memory for one call's writes. It is given back when this is dropped.
+pub(super) struct Room<'a> {
+    book: &'a LocalBook,
+    bytes: usize,
+}
+
+impl Room<'_> {
+    /// The transaction held so much before the call, and holds so much now.
+    pub(super) fn hand_over(mut self, before: usize, now: usize) {
+        self.bytes = self.bytes + before - now;
+    }
+}
+
+impl Drop for Room<'_> {
+    fn drop(&mut self) {
+        self.book.release(self.bytes);
     }
 }

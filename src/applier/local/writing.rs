@@ -57,16 +57,16 @@ impl LocalTransaction {
         }
         self.check_new(shape, changes, &writes).await?;
         self.identify().await?;
+        // Before the claims, which a call that is refused must not leave.
+        let room = self.reach.book.hold(writes.iter().map(Writes::bytes_of).sum())?;
         for some in writes.chunks(LOCAL_KEYS_AT_ONCE) {
             self.claim(shape, some).await?;
         }
         let mut progress = self.progress.lock();
         progress.end.clone().map_or(Ok(()), Err)?;
-        let most = writes.iter().map(Writes::bytes_of).sum();
-        self.reach.book.hold(most)?;
         writes.into_iter().for_each(|write| progress.writes.insert(shape, write));
         let held = progress.writes.bytes();
-        self.reach.book.release(std::mem::replace(&mut progress.held, held) + most - held);
+        room.hand_over(std::mem::replace(&mut progress.held, held), held);
         Ok(())
     }
 
