@@ -583,6 +583,8 @@ pub const LOCAL_KEYS_AT_ONCE: usize = 4_096;
 pub const SCAN_PAGE_BYTES: usize = 128 << 10;
 /// Looks of [`TIDY_LOOK_EVERY`] after which a tablet lets go of a subscriber or a copy that has not asked again.
 pub const READER_IDLE_LOOKS: u32 = 60;
+/// Looks after which a next replica that does not ask keeps no old versions of tables of one's own: it may never come back.
+pub const READER_AWAY_LOOKS: u32 = 600;
 /// Bytes of changes that a subscription holds until every tablet has passed their time.
 pub const FEED_BYTES_MAX: usize = 256 << 20;
 /// How long a commit tries a tablet that does not answer: longer than a tablet server takes to start again.

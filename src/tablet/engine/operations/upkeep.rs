@@ -20,7 +20,8 @@ impl<S: Store> TabletState<S> {
         let mut batch = StoreBatch::default();
         // Where the WAL is kept for its readers alone, one that cannot go on is none.
         self.wal.readers.look(&mut batch, if self.options.wal { 0 } else { self.wal.trimmed() });
-        if !self.keeps_wal() {
+        // A reader may ask for the shapes of records that it has not read yet.
+        if self.wal.readers.is_empty() {
             for table in self.local.take_gone(&self.shared) {
                 self.schemas.forget(&mut batch, table);
                 batch.delete(Space::Undecided, keys::local_dropped(table));

@@ -1,7 +1,7 @@
 //! Who reads the tablet's own WAL, and how far each is.
 
 use super::keyspace::scan;
-use crate::limits::READER_IDLE_LOOKS;
+use crate::limits::{READER_AWAY_LOOKS, READER_IDLE_LOOKS};
 use crate::record::HybridTime;
 use crate::tablet::Result;
 use crate::tablet::change_log::PASSING_READER;
@@ -91,8 +91,10 @@ impl WalReaders {
     }
 
     /// The slowest reader that can still go on, and the safe time that it has come to: it may ask for the rows of that time.
+    /// One that is away needs the WAL alone.
     pub(crate) fn slowest(&self, trimmed: u64) -> Option<(&str, HybridTime)> {
-        let readers = self.readers.iter().map(|(name, (index, _))| (*index, name.as_str()));
+        let present = self.readers.iter().filter(|(_, (_, looks))| *looks <= READER_AWAY_LOOKS);
+        let readers = present.map(|(name, (index, _))| (*index, name.as_str()));
         let (acknowledged, name) = readers.filter(|(index, _)| *index >= trimmed).min()?;
         let passed = self.safe_times.iter().take_while(|(index, _)| *index <= acknowledged).last();
         Some((name, passed.map_or(HybridTime::MIN, |(_, time)| *time)))
