@@ -126,7 +126,7 @@ impl Found {
         if let Configuration::Daemon(config) = configuration
             && matches!((&config.source, &config.leader), (SourceConfig::None, LeaderConfig::Here { listen: None, .. }))
         {
-            let add = "name the servers in [source], each in a [[source.servers]] of its own";
+            let add = "name the servers in [source], each in a [[source.servers]] of its own, unless it is for tables of one's own alone";
             self.warnings.push("source", "names no server, so nothing is replicated", add);
         }
     }

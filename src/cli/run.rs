@@ -146,8 +146,7 @@ fn listener_failed(served: io::Result<()>) -> CommandError {
 }
 
 /// What to do where the log was made with another configuration.
-pub(super) const BEGIN_ANEW: &str =
-    "or start over: drop the slots (untorn source drop), then empty data_dir and remove a log at a server";
+pub(super) const BEGIN_ANEW: &str = "or start over: drop the slots (untorn source drop), then empty data_dir and remove a log at a server (tables of one's own are lost by that)";
 
 /// What to do where an address cannot be had.
 pub(super) const FREE_THE_PORT: &str = "choose a free port or stop the process that uses it";

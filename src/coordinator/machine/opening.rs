@@ -55,7 +55,7 @@ impl Coordinator {
         let mut misfits = Vec::new();
         if self.is_decided_otherwise() && !self.state().streams.is_empty() {
             misfits.push(format!(
-                "this log was made for {}, and the configuration has {}: set source.kind and replica.release as they were, or begin with an empty data_dir and log",
+                "this log was made for {}, and the configuration has {}: set source.kind and replica.release as they were, or begin with an empty data_dir and log (tables of one's own are lost by that)",
                 as_configured(self.state().commit_order),
                 as_configured(self.settings.commit_order)
             ));

@@ -71,4 +71,4 @@ impl ForeignSlot {
 }
 
 /// What brings back a replica that cannot continue from what it has.
-pub const START_OVER: &str = "stop untorn, drop its slots (untorn source drop), empty data_dir and the replica's tables, remove a log at a server, and start it again";
+pub const START_OVER: &str = "stop untorn, drop its slots (untorn source drop), empty data_dir and the replica's tables, remove a log at a server, and start it again (tables of one's own are lost by that)";
