@@ -6,7 +6,7 @@ use crate::config::{self, Configuration};
 use crate::tablet::engine::Worker;
 use crate::{demo, telemetry};
 use clap::Parser;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
 use tokio::runtime::{Builder, Runtime};
 
@@ -26,8 +26,13 @@ fn run(command: Command) -> Result<ExitCode, CommandError> {
     match command {
         Command::Demo(args) => {
             // Only what went wrong is logged, and nothing while the screen is on, unless RUST_LOG asks for more.
-            let filter = if demo::show::is_interactive(args.format) { "off" } else { "warn" };
-            log(&std::env::var("RUST_LOG").unwrap_or_else(|_| filter.into()))?;
+            let is_interactive = demo::show::is_interactive(args.format);
+            match std::env::var("RUST_LOG") {
+                Ok(filter) => log(&filter)?,
+                // Even a filter of "off" lets audit lines through, and a CREATE TABLE in psql would write over the screen.
+                Err(_) if is_interactive && io::stderr().is_terminal() => {}
+                Err(_) => log(if is_interactive { "off" } else { "warn" })?,
+            }
             let start = async |plan| demo::pipeline::Pipeline::start(plan, thread).await;
             return Ok(runtime()?.block_on(demo::run(args, start)));
         }

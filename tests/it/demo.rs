@@ -22,6 +22,7 @@ fn the_demo_keeps_every_promise() {
         assert_eq!(report[count], 0, "{report}");
     }
     assert_eq!(report["replica_equals_source"], true, "{report}");
+    assert_eq!(String::from_utf8_lossy(&output.stderr).contains("psql -h 127.0.0.1 -p "), cfg!(feature = "sql"));
 }
 
 /// Whether readers saw parts depends on when they looked; that this counts as done does not.
