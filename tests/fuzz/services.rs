@@ -142,8 +142,12 @@ pub fn admin(data: &[u8]) {
         let health = Health::default();
         health.running(Some(inspected.clone()));
         let leader = Routes::new(transaction_service(applier.leader())).prepare().into_axum_router();
-        answer_all(leader.merge(server::routes(inspected, health, Arc::default()).reset_fallback()), &ADMIN, data)
-            .await;
+        answer_all(
+            leader.merge(server::routes(inspected, health, Arc::default(), Arc::default()).reset_fallback()),
+            &ADMIN,
+            data,
+        )
+        .await;
     });
 }
 
