@@ -103,7 +103,7 @@ fn psql(port: u16, commands: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn queries_answer_as_postgresql_does_or_are_refused() {
     let both = Both::start().await;
     both.compare("SET TimeZone = 'UTC'", include_str!("console_sql/values.sql")).await;
@@ -117,7 +117,7 @@ async fn queries_answer_as_postgresql_does_or_are_refused() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn tools_see_the_catalogue_of_a_postgresql_server() {
     let both = Both::start().await;
     both.compare("SET search_path = public", include_str!("console_sql/catalog.sql")).await;
@@ -129,7 +129,7 @@ async fn tools_see_the_catalogue_of_a_postgresql_server() {
     assert!(["local ", "UTF8", "streams", "mood", "int4range"].iter().all(|word| shown.contains(word)), "{shown}");
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn writes_do_what_they_do_in_postgresql_but_to_replicated_tables() {
     let both = Both::start().await;
     both.compare("SET search_path = local, public; SET TimeZone = 'UTC'", include_str!("console_sql/writes.sql")).await;
@@ -143,7 +143,7 @@ async fn writes_do_what_they_do_in_postgresql_but_to_replicated_tables() {
     assert_eq!(failure(&ours, "CREATE TABLE public.mine (a int)").await, "42501");
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn prepared_statements_follow_their_parameters_tables_and_times() {
     let both = Both::start().await;
     let ours = connect(both.port).await;
@@ -174,7 +174,7 @@ async fn prepared_statements_follow_their_parameters_tables_and_times() {
     assert_eq!(failure(&ours, "TABLE pairs AS OF 'soon'").await, "22007");
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn statements_that_are_too_large_fail_and_the_session_goes_on() {
     let (_daemon, port) = console("", "query_memory = '16MiB'\n").await;
     let ours = connect(port).await;
@@ -212,7 +212,7 @@ async fn statements_that_are_too_large_fail_and_the_session_goes_on() {
     assert_eq!(execute(&ours, &fitting).await, ["1500"]);
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn a_query_that_never_ends_ends_with_its_statement() {
     let (daemon, port) = console("", "").await;
     let ours = connect(port).await;
