@@ -81,10 +81,12 @@ pub const SQL_NODES_MAX: usize = 1_000_000;
 pub const SQL_DEPTH_MAX: usize = 500;
 /// Bytes of stack of a statement's thread: several times what [`SQL_DEPTH_MAX`] takes in a debug build. Only what is used is memory.
 pub const SQL_STACK_BYTES: usize = 64 << 20;
-/// Bytes and levels of a statement that is planned on its session's own thread: quick, and safe on a stack of 2 MiB.
+/// Bytes, levels and nodes of a statement that is planned on its session's own thread: quick, and safe on a stack of 2 MiB.
 pub const SQL_SMALL_BYTES: usize = 1 << 10;
 /// See [`SQL_SMALL_BYTES`].
 pub const SQL_SMALL_DEPTH: usize = 6;
+/// See [`SQL_SMALL_BYTES`].
+pub const SQL_SMALL_NODES: usize = 500;
 /// Columns of a query's result or a table of one's own; PostgreSQL's bound for the first.
 pub const SQL_COLUMNS_MAX: usize = 1_664;
 /// Statements that run at once, with the portals that wait for their clients: each has a thread.
@@ -99,7 +101,7 @@ pub const SQL_UNCOUNTED_BYTES: usize = 32 << 10;
 pub const SQL_TOP_ROWS_MAX: usize = 100_000;
 /// Bytes of a value that a statement computes. Values of tables pass at any size.
 pub const SQL_VALUE_BYTES_MAX: usize = 64 << 20;
-/// Elements of an array that is split from a text: each takes some 70 bytes meanwhile.
+/// Elements of an array that a statement looks into: each takes some 70 bytes meanwhile.
 pub const SQL_ARRAY_ELEMENTS_MAX: usize = 1 << 20;
 /// Levels of a JSON document that is rewritten as `jsonb`: each reads those below it again.
 pub const SQL_JSON_DEPTH_MAX: usize = 128;

@@ -58,6 +58,12 @@ fn each_of(file: &str) -> Vec<String> {
     file.lines().filter(|line| !line.starts_with("--")).map(str::to_owned).collect()
 }
 
+/// Whether it has `ORDER BY` outside of all parentheses.
+fn is_ordered(statement: &str) -> bool {
+    let is_outside = |before: &str| before.matches('(').count() == before.matches(')').count();
+    statement.match_indices("ORDER BY").any(|(at, _)| is_outside(&statement[..at]))
+}
+
 fn code(error: &tokio_postgres::Error) -> String {
     error.code().unwrap_or_else(|| panic!("{error:?}")).code().to_owned()
 }
@@ -89,7 +95,7 @@ async fn answer(client: &Client, statement: &str) -> Vec<String> {
         Ok(messages) => messages.into_iter().filter_map(line).collect(),
         Err(error) => return vec![code(&error)],
     };
-    if !statement.contains("ORDER BY") {
+    if !is_ordered(statement) {
         lines.sort();
     }
     [vec![description], lines].concat()
@@ -187,6 +193,7 @@ async fn statements_that_are_too_large_fail_and_the_session_goes_on() {
         nested("(SELECT ", ")", 10_000),
         nested("", " UNION SELECT 1", 10_000),
         nested("", "::int", 100_000),
+        format!("SELECT ARRAY[0{}]", ", 1e5000".repeat(100_000)),
         format!("WITH t0 AS (SELECT 1){doubling} TABLE t39"),
     ] {
         assert_eq!(failure(&ours, &statement).await, "54001", "{}", &statement[..40]);

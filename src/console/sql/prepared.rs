@@ -7,13 +7,12 @@ use super::expr::{Expr, Op};
 use super::functions::Session;
 use super::run::{self, Env};
 use super::types::text_form::utf8;
-use super::types::zone::Zone;
 use super::types::{Type, Value};
 use super::worker::{Worker, ended_early};
 use crate::console::database::{Transaction, Values};
 use crate::console::engine::{Access, Answer, Context, Description, Prepared};
 use crate::console::error::{Result, SqlError};
-use crate::limits::SQL_CHUNK_ROWS;
+use crate::limits::{SQL_CHUNK_ROWS, SQL_VALUE_BYTES_MAX};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::StreamExt;
@@ -32,13 +31,30 @@ pub struct Statement {
 struct Run {
     engine: SqlEngine,
     compiled: Arc<Compiled>,
-    parameters: Vec<Value>,
+    parameters: Vec<Option<Bytes>>,
     context: Arc<dyn Context>,
     transaction: Option<Arc<dyn Transaction>>,
 }
 
 fn answer(rows: Vec<Values>, tag: Option<String>) -> Answer {
     Answer { rows: futures::stream::iter((!rows.is_empty()).then_some(Ok(rows))).boxed(), tag, notices: Vec::new() }
+}
+
+fn values_of(texts: &[Option<Bytes>], compiled: &Compiled) -> Result<Vec<Value>> {
+    let types = &compiled.description.parameters;
+    if texts.len() < types.len() {
+        return fail("42P02", format!("there is no parameter ${}", types.len()));
+    }
+    let mut bytes = 0;
+    let value = |(ty, text): (&u32, &Option<Bytes>)| match text {
+        _ if bytes > SQL_VALUE_BYTES_MAX => {
+            fail("54000", format!("the parameters have more than {SQL_VALUE_BYTES_MAX} bytes"))
+        }
+        Some(text) if text.contains(&0) => fail("22021", "invalid byte sequence for encoding \"UTF8\": 0x00"),
+        Some(text) => compiled.zone.parse(Type(*ty), utf8(text)?).inspect(|value| bytes += value.bytes()),
+        None => Ok(Value::Null),
+    };
+    types.iter().zip(texts).map(value).collect()
 }
 
 impl Statement {
@@ -66,19 +82,6 @@ impl Statement {
             _ => fail("0A000", "cached plan must not change result type"),
         }
     }
-
-    fn parameters(&self, texts: &[Option<Bytes>], zone: Zone) -> Result<Vec<Value>> {
-        let types = &self.description.parameters;
-        if texts.len() < types.len() {
-            return fail("42P02", format!("there is no parameter ${}", types.len()));
-        }
-        let value = |(ty, text): (&u32, &Option<Bytes>)| match text {
-            Some(text) if text.contains(&0) => fail("22021", "invalid byte sequence for encoding \"UTF8\": 0x00"),
-            Some(text) => zone.parse(Type(*ty), utf8(text)?),
-            None => Ok(Value::Null),
-        };
-        types.iter().zip(texts).map(value).collect()
-    }
 }
 
 #[async_trait]
@@ -89,15 +92,20 @@ impl Prepared for Statement {
 
     async fn execute(&self, parameters: &[Option<Bytes>], context: &Arc<dyn Context>) -> Result<Answer> {
         let compiled = self.current(context).await?;
-        let parameters = self.parameters(parameters, compiled.zone)?;
         if compiled.reads_tables() {
             context.may_read()?;
         }
         let transaction = (self.description.access != Access::Constant).then(|| context.transaction()).transpose()?;
         if let (Some(point), Some(transaction)) = (&compiled.point, &transaction) {
-            return look_up(point, &parameters, &**transaction).await;
+            return look_up(point, &values_of(parameters, &compiled)?, &**transaction).await;
         }
-        let run = Run { engine: self.engine.clone(), compiled, parameters, context: context.clone(), transaction };
+        let run = Run {
+            engine: self.engine.clone(),
+            compiled,
+            parameters: parameters.to_vec(),
+            context: context.clone(),
+            transaction,
+        };
         if run.compiled.change.is_none() {
             return run.query().await;
         }
@@ -122,7 +130,8 @@ async fn look_up(point: &Point, parameters: &[Value], transaction: &dyn Transact
 
 impl Run {
     fn begin(self, worker: Arc<Worker>) -> Result<(Env, Arc<Compiled>)> {
-        let env = Env::new(Session::new(self.context.clone(), worker.clone()), self.parameters, self.engine.memory);
+        let parameters = values_of(&self.parameters, &self.compiled)?;
+        let env = Env::new(Session::new(self.context.clone(), worker.clone()), parameters, self.engine.memory);
         let transaction = match &self.compiled.as_of {
             Some(time) if self.compiled.reads_tables() => {
                 let at = env

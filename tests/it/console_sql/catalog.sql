@@ -11,6 +11,7 @@ SELECT indexname, indexdef FROM pg_indexes WHERE schemaname = 'public';
 SELECT table_name, table_type FROM information_schema.tables WHERE quote_ident(table_schema) IN (SELECT trim(s[i]) FROM string_to_array('"$user", public', ',') s, generate_series(array_lower(s, 1), array_upper(s, 1)) i);
 SELECT table_name, column_name, ordinal_position, data_type, udt_name, is_nullable, numeric_precision, datetime_precision FROM information_schema.columns WHERE table_schema = (parse_ident('Public.x'))[1];
 SELECT c.table_name, constraint_name, column_name, ordinal_position FROM information_schema.table_constraints c JOIN information_schema.key_column_usage USING (constraint_schema, constraint_name) WHERE constraint_type = 'PRIMARY KEY' AND c.table_schema = 'public';
+SELECT relname FROM pg_class WHERE relkind = ANY (ARRAY['r'::varchar]) AND relname = 'pairs'::varchar AND current_setting('default_table_access_method') = 'heap';
 SELECT name, setting FROM pg_settings WHERE name IN ('standard_conforming_strings', 'max_index_keys');
 SELECT string_agg(word, ',' ORDER BY word) FROM pg_get_keywords() WHERE word <> ALL ('{all}'::text[]) AND word LIKE 'an_' AND catcode = 'R';
 SELECT * FROM pg_enum WHERE 1 <> 1 LIMIT 1;

@@ -7,7 +7,7 @@ use crate::console::sql::expr::{Expr, Op};
 use crate::console::sql::functions::{Body, Fold, Overload, is_known, resolve};
 use crate::console::sql::plan::{Aggregate, SetCall, SortKey, Window};
 use crate::console::sql::syntax::{self, Call, Frame, Order, Term};
-use crate::console::sql::types::{BOOL, INT4, RECORD, TEXT, Type, Value, order};
+use crate::console::sql::types::{BOOL, DATE, FLOAT4, INT4, NAME, RECORD, TEXT, TIMESTAMP, Type, Value, order};
 use std::cmp::Ordering;
 
 /// JDBC reads the fields of its rows, also through a subquery.
@@ -107,8 +107,9 @@ impl Binder<'_> {
             }
             ("nullif", 2, _) => self.hold(args.remove(0), |binder, value| {
                 let test = binder.binary("=", value.clone(), args.remove(0))?;
-                // Integers of different sizes have operators of their own, so the first keeps its type.
-                let keeps_type = value.ty.is_integer() && test.args[0].ty.is_integer();
+                // These pairs have operators of their own, so the first keeps its type.
+                let keeps_type = (value.ty.is_integer() && test.args[0].ty.is_integer())
+                    || matches!(value.ty, FLOAT4 | NAME | DATE | TIMESTAMP);
                 let value = if keeps_type { value } else { test.args[0].clone() };
                 let (ty, modifier) = (value.ty, value.modifier);
                 Ok(Expr { modifier, ..Expr::new(Op::Case, ty, [test, Expr::constant(ty, Value::Null), value]) })

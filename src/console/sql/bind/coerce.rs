@@ -33,7 +33,7 @@ impl Binder<'_> {
         let ty = if ty.is_reference() { TEXT } else { ty };
         Ok(match &expr.op {
             _ if expr.ty != UNKNOWN => expr,
-            Op::Constant(Value::Text(text)) => Expr::constant(ty, self.zone.parse(ty, text)?),
+            Op::Constant(Value::Text(text)) => self.constant(ty, self.zone.parse(ty, text)?)?,
             Op::Parameter(index) => {
                 if self.parameters[*index] == UNKNOWN {
                     self.parameters[*index] = ty;
@@ -51,7 +51,7 @@ impl Binder<'_> {
             _ if expr.ty == ty => expr,
             _ if is_free(expr.ty, ty) && expr.is_plain() => Expr { ty, modifier: -1, ..expr },
             Op::Constant(value) if !ty.is_reference() && !expr.ty.is_reference() => {
-                Expr::constant(ty, cast(value, expr.ty, ty, self.zone)?)
+                self.constant(ty, cast(value, expr.ty, ty, self.zone)?)?
             }
             _ if coercion(expr.ty, ty).is_none() => return Err(no_cast(expr.ty, ty)),
             _ => Expr::new(Op::Cast { is_explicit: false }, ty, [expr]),
@@ -93,7 +93,11 @@ impl Binder<'_> {
 
     pub(super) fn conditions(&mut self, clause: &'static str, term: Option<&Term>) -> Result<Vec<Expr>> {
         let Some(term) = term else { return Ok(Vec::new()) };
-        self.plainly(clause, |binder| binder.argument_of(clause, term, BOOL)).map(Expr::conjuncts)
+        let condition = self.plainly(clause, |binder| binder.argument_of(clause, term, BOOL))?;
+        // Ordering the joins tries each condition on each pair of sources.
+        let sources = self.scopes.last().map_or(0, |scope| scope.relations.len());
+        self.spend(condition.size() * sources * sources / 1_024)?;
+        Ok(condition.conjuncts())
     }
 
     pub(super) fn convert_all(&mut self, exprs: Vec<Expr>, ty: Type) -> Result<Vec<Expr>> {

@@ -8,11 +8,16 @@ use crate::console::sql::expr::{Comparison, Expr, Op, Use};
 use crate::console::sql::plan::{Node, Plan};
 use crate::console::sql::syntax::Term;
 use crate::console::sql::types::cast::common;
-use crate::console::sql::types::{BOOL, BPCHAR, FLOAT4, FLOAT8, FOREIGN, TEXT, Type, UNKNOWN, VARCHAR, Value, order};
+use crate::console::sql::types::{
+    BOOL, BPCHAR, CHAR, FLOAT4, FLOAT8, FOREIGN, TEXT, Type, UNKNOWN, VARCHAR, Value, order,
+};
 use std::sync::Arc;
 
 /// The type in which PostgreSQL's operator for this pair compares.
 fn compared_as(left: Type, right: Type) -> Option<Type> {
+    if [left, right].contains(&CHAR) && (left.is_string() || right.is_string()) {
+        return Some(TEXT);
+    }
     Some(match (common([left, right]).ok()?, left, right) {
         (FLOAT4, FLOAT4 | UNKNOWN, FLOAT4 | UNKNOWN) => FLOAT4,
         (FLOAT4, ..) => FLOAT8,

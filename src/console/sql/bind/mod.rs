@@ -16,11 +16,11 @@ use super::errors::too_complex;
 use super::expr::{Column, Expr};
 use super::plan::{Aggregate, Plan, SetCall, Window};
 use super::syntax;
-use super::types::Type;
 use super::types::zone::Zone;
+use super::types::{Type, Value};
 use crate::console::engine::Context;
 use crate::console::error::{Result, SqlError};
-use crate::limits::SQL_NODES_MAX;
+use crate::limits::{SQL_DEPTH_MAX, SQL_NODES_MAX, SQL_SMALL_NODES};
 use scope::Scope;
 use std::sync::Arc;
 pub use write::{Change, OnConflict, Verb};
@@ -64,7 +64,7 @@ pub struct Binder<'a> {
     volatile_calls: usize,
     next_id: u32,
     depth_left: usize,
-    nodes: usize,
+    nodes_left: usize,
 }
 
 impl<'a> Binder<'a> {
@@ -81,7 +81,7 @@ impl<'a> Binder<'a> {
             volatile_calls: 0,
             next_id: 0,
             depth_left: depth_max,
-            nodes: 0,
+            nodes_left: if depth_max < SQL_DEPTH_MAX { SQL_SMALL_NODES } else { SQL_NODES_MAX },
         }
     }
 
@@ -96,8 +96,15 @@ impl<'a> Binder<'a> {
 
     /// `WITH` can make a plan far larger and deeper than its statement.
     fn spend(&mut self, nodes: usize) -> Result {
-        self.nodes += nodes;
-        if self.nodes > SQL_NODES_MAX { too_complex() } else { Ok(()) }
+        self.nodes_left.checked_sub(nodes).map_or_else(too_complex, |left| {
+            self.nodes_left = left;
+            Ok(())
+        })
+    }
+
+    /// A large one counts as many nodes.
+    fn constant(&mut self, ty: Type, value: Value) -> Result<Expr> {
+        self.spend(value.bytes() / 64).map(|()| Expr::constant(ty, value))
     }
 
     fn nested<T>(&mut self, bind: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {

@@ -170,6 +170,10 @@ impl Binder<'_> {
         with: &[Arc<syntax::Common>],
         bind: impl FnOnce(&mut Self) -> Result<T>,
     ) -> Result<T> {
+        let mut names = std::collections::HashSet::new();
+        if let Some(twice) = with.iter().find(|common| !names.insert(&common.alias.name)) {
+            return fail("42712", format!("WITH query name \"{}\" specified more than once", twice.alias.name));
+        }
         let (known, scopes) = (self.commons.len(), self.scopes.len());
         self.commons.extend(with.iter().map(|it| Common { written: it.clone(), scopes, is_used: false, work: None }));
         let bound = self.nested(bind)?;

@@ -37,6 +37,10 @@ fn name_of(term: &Term) -> Option<(&str, bool)> {
     }
 }
 
+fn too_many_columns<T>() -> Result<T> {
+    fail("54011", format!("target lists can have at most {SQL_COLUMNS_MAX} entries"))
+}
+
 impl Binder<'_> {
     pub(super) fn select(&mut self, select: &Select, order: &[Order]) -> Result<Bound> {
         let (plan, scope) = match &select.from {
@@ -77,6 +81,9 @@ impl Binder<'_> {
     }
 
     fn lists(&mut self, select: &Select, order: &[Order]) -> Result<Lists> {
+        if select.group.len().max(order.len()).max(select.distinct.as_ref().map_or(0, Vec::len)) > SQL_COLUMNS_MAX {
+            return too_many_columns();
+        }
         let having = select.having.iter().map(|term| self.argument_of("HAVING", term, BOOL)).collect::<Result<_>>()?;
         if !(self.collected.windows.is_empty() && self.collected.sets.is_empty()) {
             return fail("42P20", "window functions and set-returning functions are not allowed in HAVING");
@@ -99,7 +106,7 @@ impl Binder<'_> {
                 }
             }
             if outputs.len() > SQL_COLUMNS_MAX {
-                return fail("54011", format!("target lists can have at most {SQL_COLUMNS_MAX} entries"));
+                return too_many_columns();
             }
         }
         Ok(outputs)

@@ -23,10 +23,10 @@ pub fn array_of(element: Type) -> Result<Type> {
     element.array().map_or_else(|| refuse(format_args!("arrays of {element}")), Ok)
 }
 
-fn number(digits: &str) -> Result<Expr> {
+fn number(digits: &str) -> Result<(Type, Value)> {
     Ok(match digits.parse::<i64>() {
-        Ok(number) => Expr::constant(if i32::try_from(number).is_ok() { INT4 } else { INT8 }, number),
-        Err(_) => Expr::constant(NUMERIC, Numeric::parse(digits)?),
+        Ok(number) => (if i32::try_from(number).is_ok() { INT4 } else { INT8 }, number.into()),
+        Err(_) => (NUMERIC, Numeric::parse(digits)?.into()),
     })
 }
 
@@ -43,8 +43,8 @@ impl Binder<'_> {
         match term {
             Term::Null => Ok(Expr::constant(UNKNOWN, Value::Null)),
             Term::Bool(value) => Ok(Expr::constant(BOOL, *value)),
-            Term::Number(digits) => number(digits),
-            Term::String(text) => self.spend(text.len() / 256).map(|()| Expr::constant(UNKNOWN, text.as_str())),
+            Term::Number(digits) => number(digits).and_then(|(ty, value)| self.constant(ty, value)),
+            Term::String(text) => self.constant(UNKNOWN, text.as_str().into()),
             Term::Parameter(index) => Ok(self.parameter(*index)),
             Term::Column(name) => self.column_named(name),
             Term::Operator(operator, operands) => self.operator(operator, operands),

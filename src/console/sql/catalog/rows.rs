@@ -155,9 +155,7 @@ pub(super) fn role(catalog: &Catalog) -> Vec<Row> {
 }
 
 pub(super) fn settings(catalog: &Catalog) -> Vec<Row> {
-    // Drivers ask for these two.
-    let fixed = [("max_identifier_length", "63"), ("max_index_keys", "32")].map(|(a, b)| (a.to_owned(), b.to_owned()));
-    let settings: std::collections::BTreeMap<_, _> = fixed.into_iter().chain(catalog.context.settings()).collect();
+    let settings = catalog.context.settings();
     settings.iter().map(|(name, value)| row![name: name, setting: value, boot_val: value, reset_val: value]).collect()
 }
 

@@ -160,6 +160,8 @@ static ALL: &[System] = &[
     System { name: "pg_range", oid: 3541, rows: rows::none, columns: "\
         rngtypid:oid rngsubtype:oid rngmultitypid:oid rngcollation:oid rngsubopc:oid rngcanonical:regproc \
         rngsubdiff:regproc" },
+    System { name: "pg_replication_slots", oid: 0, rows: rows::none, columns: "\
+        slot_name:name plugin:name slot_type:text datoid:oid database:name temporary:bool active:bool active_pid:int4" },
     System { name: "pg_rewrite", oid: 2618, rows: rows::none, columns: "\
         oid:oid rulename:name ev_class:oid ev_type:char ev_enabled:char is_instead:bool ev_qual:pg_node_tree \
         ev_action:pg_node_tree" },

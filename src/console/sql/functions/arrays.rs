@@ -4,8 +4,7 @@ use super::Body::{Lenient, Set, Strict};
 use super::strings::joined;
 use super::{Call, Entry, Rows, ok, rows_of};
 use crate::console::error::Result;
-use crate::console::sql::errors::fail;
-use crate::console::sql::types::array::Array;
+use crate::console::sql::types::array::{Array, too_large};
 use crate::console::sql::types::{TEXT, Value, order};
 use crate::limits::SQL_ARRAY_ELEMENTS_MAX;
 use std::collections::HashSet;
@@ -100,7 +99,7 @@ fn from_string(call: &Call<'_>) -> Result<Value> {
         separator => text.split(separator.text()).take(most).map(Value::from).collect(),
     };
     if parts.len() == most {
-        return fail("54000", format!("an array has more than {SQL_ARRAY_ELEMENTS_MAX} elements"));
+        return Err(too_large());
     }
     ok((!call[0].is_null()).then(|| Array::of(TEXT, parts)))
 }

@@ -1,7 +1,7 @@
 //! The session and the catalogue.
 
 use super::Body::{Lenient, Set, Strict, Volatile};
-use super::{Call, Entry, Rows, ok};
+use super::{Call, Entry, Rows, ok, rows_of};
 use crate::console::error::{Result, SqlError};
 use crate::console::sql::catalog::{Origin, Relation};
 use crate::console::sql::errors::fail;
@@ -58,6 +58,7 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("has_table_privilege has_any_column_privilege", PRIVILEGES, Strict(|call| may(call, call.values.len() - 2))),
     ("has_column_privilege", COLUMN_PRIVILEGES, Strict(|call| may(call, call.values.len() - 3))),
     ("has_schema_privilege has_database_privilege pg_has_role", PRIVILEGES, Strict(|_| ok(true))),
+    ("pg_partition_ancestors", "regclass>relid:regclass", Set(|_| Ok(rows_of(Vec::new())))),
     ("parse_ident", "text>_text", Strict(identifiers)),
     ("pg_get_keywords", ">word:text,catcode:char", Set(key_words)),
     ("gen_random_uuid", ">uuid", Volatile(random_uuid)),
@@ -90,6 +91,8 @@ fn schemas(call: &Call<'_>) -> Result<Value> {
 
 fn setting(call: &Call<'_>) -> Result<Value> {
     match call.session.context.setting(call[0].text()) {
+        // SQLAlchemy compares each table's with it.
+        None if call[0].text() == "default_table_access_method" => ok("heap"),
         None if !call[1].is_true() => {
             fail("42704", format!("unrecognized configuration parameter \"{}\"", call[0].text()))
         }

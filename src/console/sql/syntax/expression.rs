@@ -83,7 +83,9 @@ impl Parser<'_> {
         Ok(match (operator.as_str(), self.term_above(level)?) {
             ("not", operand) => Term::Not(Box::new(operand)),
             // The least integer has no positive counterpart of its type.
-            ("-", Term::Number(digits)) if !digits.starts_with('-') => Term::Number(format!("-{digits}")),
+            ("-", Term::Number(digits)) => {
+                Term::Number(digits.strip_prefix('-').map_or(format!("-{digits}"), str::to_owned))
+            }
             (_, operand) => Term::Operator(operator, vec![operand]),
         })
     }

@@ -4,6 +4,7 @@ use super::text_form::{print, read};
 use super::{INT2VECTOR, OIDVECTOR, TEXT, Type, Value};
 use crate::console::error::{Result, SqlError};
 use crate::console::sql::errors::{excerpt, refuse};
+use crate::limits::{SQL_ARRAY_ELEMENTS_MAX, SQL_VALUE_BYTES_MAX};
 use std::iter::Peekable;
 use std::str::Chars;
 
@@ -33,8 +34,22 @@ impl Array {
             BOXES => return refuse("looking into an array of boxes"),
             _ => split(text)?,
         };
-        let values = texts.iter().map(|text| text.as_ref().map_or(Ok(Value::Null), |text| parse(element, text)));
-        Ok(Self { element, lower, values: values.collect::<Result<_>>()? })
+        let mut values = texts.iter().map(|text| text.as_ref().map_or(Ok(Value::Null), |text| parse(element, text)));
+        Self::collect(element, lower, &mut values)
+    }
+
+    /// Of elements that may be far larger than what they are made from: `1e100000`.
+    pub fn collect(element: Type, lower: i64, values: &mut dyn Iterator<Item = Result<Value>>) -> Result<Self> {
+        let (mut array, mut bytes) = (Self { element, lower, values: Vec::new() }, 0);
+        for value in values {
+            let value = value?;
+            bytes += value.bytes();
+            if bytes > SQL_VALUE_BYTES_MAX {
+                return Err(too_large());
+            }
+            array.values.push(value);
+        }
+        Ok(array)
     }
 
     pub fn upper(&self) -> i64 {
@@ -68,6 +83,13 @@ pub fn print_element(ty: Type, value: &Value) -> String {
     }
 }
 
+pub fn too_large() -> SqlError {
+    SqlError::new(
+        "54000",
+        format!("an array has more than {SQL_ARRAY_ELEMENTS_MAX} elements or {SQL_VALUE_BYTES_MAX} bytes"),
+    )
+}
+
 fn split(text: &str) -> Result<(i64, Vec<Option<String>>)> {
     let malformed = || SqlError::new("22P02", format!("malformed array literal: \"{}\"", excerpt(text)));
     let trimmed = text.trim_ascii();
@@ -80,6 +102,9 @@ fn split(text: &str) -> Result<(i64, Vec<Option<String>>)> {
     let (mut letters, mut elements) = (inner.chars().peekable(), Vec::new());
     while !inner.is_empty() && (elements.is_empty() || letters.next().is_some()) {
         elements.push(next_element(&mut letters).ok_or_else(malformed)?);
+        if elements.len() > SQL_ARRAY_ELEMENTS_MAX {
+            return Err(too_large());
+        }
     }
     Ok((lower.into(), elements))
 }

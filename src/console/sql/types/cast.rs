@@ -76,6 +76,7 @@ pub fn common(types: impl IntoIterator<Item = Type>) -> Result<Type, [Type; 2]> 
 pub fn cast(value: &Value, from: Type, to: Type, zone: Zone) -> Result<Value> {
     match value {
         _ if value.is_null() || is_free(from, to) => Ok(value.clone()),
+        Value::Bool(_) if to == NAME => Ok(zone.print(from, value)?.into_owned().into()),
         _ if to.is_string() => parse(to, &as_string(&zone.print(from, value)?, from)),
         Value::Text(text) if from == JSONB && to != JSON => from_jsonb(text, to),
         Value::Text(text) => match (from.element(), to.element()) {
@@ -84,8 +85,8 @@ pub fn cast(value: &Value, from: Type, to: Type, zone: Zone) -> Result<Value> {
             }
             (Some(old), Some(new)) => {
                 let array = Array::read(from, text)?;
-                let values = array.values.iter().map(|value| cast(value, old, new, zone)).collect::<Result<_>>()?;
-                Ok(Array { element: new, lower: array.lower, values }.into())
+                Ok(Array::collect(new, array.lower, &mut array.values.iter().map(|it| cast(it, old, new, zone)))?
+                    .into())
             }
             _ => zone.parse(to, text),
         },

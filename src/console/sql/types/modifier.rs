@@ -89,10 +89,9 @@ pub fn apply(ty: Type, modifier: i32, value: Value, is_explicit: bool) -> Result
     match (&value, ty.element()) {
         _ if modifier < 0 => Ok(value),
         (Value::Text(text), Some(element)) => {
-            let mut array = Array::read(ty, text)?;
-            let values = array.values.into_iter().map(|value| apply(element, modifier, value, is_explicit));
-            array.values = values.collect::<Result<_>>()?;
-            Ok(array.into())
+            let array = Array::read(ty, text)?;
+            let mut values = array.values.into_iter().map(|value| apply(element, modifier, value, is_explicit));
+            Ok(Array::collect(element, array.lower, &mut values)?.into())
         }
         (Value::Text(text), None) => fit_text(ty, modifier, text, is_explicit),
         (Value::Numeric(number), _) => fit_numeric(modifier, number),

@@ -101,13 +101,35 @@ fn print_float(ty: Type, number: f64) -> String {
     if number.is_infinite() {
         return if number > 0.0 { "Infinity" } else { "-Infinity" }.into();
     }
-    let scientific = if ty == FLOAT4 { format!("{:e}", number as f32) } else { format!("{number:e}") };
+    let mut scientific = if ty == FLOAT4 { format!("{:e}", number as f32) } else { format!("{number:e}") };
+    while is_halfway(ty, number, &scientific) {
+        let decimals = scientific.bytes().take_while(|byte| *byte != b'e').filter(u8::is_ascii_digit).count();
+        scientific = (decimals..17)
+            .map(|it| format!("{number:.it$e}"))
+            .find(|it| parse_float(ty, it) == Ok(number))
+            .unwrap_or_default();
+    }
     let Some((digits, exponent)) = scientific.split_once('e') else { return scientific };
     match (ty, exponent.parse().unwrap_or(0)) {
         (FLOAT4, -4..6) => (number as f32).to_string(),
         (FLOAT8, -4..15) => number.to_string(),
         (_, exponent) => format!("{digits}e{exponent:+03}"),
     }
+}
+
+/// Whether these digits lie exactly between a number and its neighbour. Rust takes them where they round to the number, PostgreSQL never.
+fn is_halfway(ty: Type, number: f64, digits: &str) -> bool {
+    let (single, exact) = (number as f32, |number: f64| Numeric::parse(&format!("{number:.0}")));
+    let neighbours = match ty {
+        FLOAT4 => [single.next_down(), single.next_up()].map(f64::from),
+        _ => [number.next_down(), number.next_up()],
+    };
+    let is_between = |neighbour| {
+        let twice = Numeric::parse(digits)?.times(&Numeric::whole(2))?;
+        Ok::<_, SqlError>(twice.compare(&exact(number)?.plus(&exact(neighbour)?)?).is_eq())
+    };
+    // Closer neighbours have a middle with more digits than they have themselves.
+    neighbours[1] - neighbours[0] > 2.0 && neighbours.into_iter().any(|neighbour| is_between(neighbour) == Ok(true))
 }
 
 fn parse_bool(text: &str) -> Result<bool> {
