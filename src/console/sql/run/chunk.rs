@@ -8,12 +8,12 @@ use crate::console::sql::expr::Column;
 use crate::console::sql::types::text_form::{print, read};
 use crate::console::sql::types::{Storage, Type, Value};
 use crate::limits::{SQL_CHUNK_BYTES, SQL_CHUNK_ROWS};
-use bytes::Bytes;
-use datafusion::arrow::array::{
+use arrow::array::{
     Array, ArrayRef, AsArray, BooleanBuilder, Float64Builder, Int64Builder, LargeStringBuilder, UInt32Array,
 };
-use datafusion::arrow::compute;
-use datafusion::arrow::datatypes::{DataType, Float64Type, Int64Type};
+use arrow::compute;
+use arrow::datatypes::{DataType, Float64Type, Int64Type};
+use bytes::Bytes;
 use std::sync::Arc;
 
 #[derive(Clone, Default)]
@@ -176,7 +176,7 @@ impl Chunk {
 }
 
 /// Lets a client's values point into a column.
-struct Shared(datafusion::arrow::buffer::Buffer);
+struct Shared(arrow::buffer::Buffer);
 
 impl AsRef<[u8]> for Shared {
     fn as_ref(&self) -> &[u8] {

@@ -9,8 +9,8 @@ use crate::console::error::Result;
 use crate::console::sql::errors::internal;
 use crate::console::sql::expr::{Column, Expr};
 use crate::console::sql::plan::Aggregate;
-use datafusion::physical_plan::aggregates::group_values::{GroupValues, new_group_values};
-use datafusion::physical_plan::aggregates::order::GroupOrdering;
+use datafusion_physical_plan::aggregates::group_values::{GroupValues, new_group_values};
+use datafusion_physical_plan::aggregates::order::GroupOrdering;
 
 struct Groups {
     env: Env,

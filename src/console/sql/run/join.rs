@@ -12,13 +12,13 @@ use crate::console::sql::plan::{Join, Plan};
 use crate::console::sql::syntax::JoinKind;
 use crate::console::sql::types::{BOOL, INT8, Value};
 use crate::limits::SQL_CHUNK_ROWS;
-use datafusion::arrow::array::RecordBatch;
-use datafusion::arrow::datatypes::{DataType, Schema};
-use datafusion::common::{JoinSide, JoinType, NullEquality};
-use datafusion::logical_expr::ColumnarValue;
-use datafusion::physical_expr::PhysicalExpr;
-use datafusion::physical_plan::joins::utils::{ColumnIndex, JoinFilter};
-use datafusion::physical_plan::joins::{HashJoinExec, PartitionMode};
+use arrow::array::RecordBatch;
+use arrow::datatypes::{DataType, Schema};
+use datafusion_common::{JoinSide, JoinType, NullEquality};
+use datafusion_physical_expr::PhysicalExpr;
+use datafusion_physical_plan::ColumnarValue;
+use datafusion_physical_plan::joins::utils::{ColumnIndex, JoinFilter};
+use datafusion_physical_plan::joins::{HashJoinExec, PartitionMode};
 use std::fmt;
 use std::sync::Arc;
 
@@ -99,15 +99,15 @@ struct Conditions {
 }
 
 impl PhysicalExpr for Conditions {
-    fn data_type(&self, _: &Schema) -> datafusion::error::Result<DataType> {
+    fn data_type(&self, _: &Schema) -> datafusion_common::Result<DataType> {
         Ok(DataType::Boolean)
     }
 
-    fn nullable(&self, _: &Schema) -> datafusion::error::Result<bool> {
+    fn nullable(&self, _: &Schema) -> datafusion_common::Result<bool> {
         Ok(false)
     }
 
-    fn evaluate(&self, batch: &RecordBatch) -> datafusion::error::Result<ColumnarValue> {
+    fn evaluate(&self, batch: &RecordBatch) -> datafusion_common::Result<ColumnarValue> {
         let chunk = chunk_of(batch, &self.columns);
         let mut test = |row| Row::new(&self.env, &chunk, row).meets(&self.conditions).map(Value::Bool);
         let passed = self.env.tick().and_then(|()| build(BOOL, chunk.rows, &mut self.env.budget(), &mut test));
@@ -121,7 +121,7 @@ impl PhysicalExpr for Conditions {
     fn with_new_children(
         self: Arc<Self>,
         _: Vec<Arc<dyn PhysicalExpr>>,
-    ) -> datafusion::error::Result<Arc<dyn PhysicalExpr>> {
+    ) -> datafusion_common::Result<Arc<dyn PhysicalExpr>> {
         Ok(self)
     }
 

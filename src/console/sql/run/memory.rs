@@ -4,11 +4,11 @@ use super::{Chunk, Chunks};
 use crate::console::error::{Result, SqlError};
 use crate::console::sql::errors::internal;
 use crate::limits::{SQL_CHUNK_ROWS, SQL_UNCOUNTED_BYTES};
-use datafusion::execution::TaskContext;
-use datafusion::execution::config::SessionConfig;
-use datafusion::execution::disk_manager::{DiskManagerBuilder, DiskManagerMode};
-use datafusion::execution::memory_pool::{GreedyMemoryPool, MemoryConsumer, MemoryReservation};
-use datafusion::execution::runtime_env::RuntimeEnvBuilder;
+use datafusion_execution::TaskContext;
+use datafusion_execution::config::SessionConfig;
+use datafusion_execution::disk_manager::{DiskManagerBuilder, DiskManagerMode};
+use datafusion_execution::memory_pool::{GreedyMemoryPool, MemoryConsumer, MemoryReservation};
+use datafusion_execution::runtime_env::RuntimeEnvBuilder;
 use std::sync::Arc;
 
 pub struct Memory {

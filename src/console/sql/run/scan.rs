@@ -11,9 +11,9 @@ use crate::console::sql::plan::Scan;
 use crate::console::sql::types::text_form::{fitted, hex, read, utf8};
 use crate::console::sql::types::{Storage, Value, modifier};
 use crate::record::Key;
+use arrow::array::{ArrayRef, LargeStringArray};
+use arrow::buffer::{NullBuffer, OffsetBuffer};
 use bytes::Bytes;
-use datafusion::arrow::array::{ArrayRef, LargeStringArray};
-use datafusion::arrow::buffer::{NullBuffer, OffsetBuffer};
 use futures::StreamExt;
 use std::sync::Arc;
 
