@@ -202,7 +202,7 @@ const READERS: &[(&str, Reader)] = &[
     ("move", |parser| rows::fetch(parser, true)),
     ("prepare", session::prepare),
     ("recopy", operators::recopy),
-    ("release", session::savepoint),
+    ("release", session::release),
     ("reset", session::reset),
     ("retry", |_| Ok(Statement::Command(Command::Retry))),
     ("rollback", session::rollback),

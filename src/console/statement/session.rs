@@ -54,7 +54,10 @@ pub fn commit(parser: &mut Parser<'_>) -> Result<Statement> {
 
 pub fn rollback(parser: &mut Parser<'_>) -> Result<Statement> {
     ending(parser)?;
-    if parser.eat("to") { savepoint(parser) } else { Ok(Statement::Rollback) }
+    if parser.eat("to") {
+        return Err(unsupported("ROLLBACK TO SAVEPOINT", "Roll the whole transaction back."));
+    }
+    Ok(Statement::Rollback)
 }
 
 fn ending(parser: &mut Parser<'_>) -> Result {
@@ -66,8 +69,14 @@ fn ending(parser: &mut Parser<'_>) -> Result {
     }
 }
 
-pub fn savepoint(_: &mut Parser<'_>) -> Result<Statement> {
-    Err(unsupported("SAVEPOINT", "Roll the whole transaction back."))
+/// Drivers put savepoints around their own queries. Nothing can be rolled back to one, so there is nothing to keep.
+pub fn savepoint(parser: &mut Parser<'_>) -> Result<Statement> {
+    parser.name().map(|_| Statement::Vacuous("SAVEPOINT"))
+}
+
+pub fn release(parser: &mut Parser<'_>) -> Result<Statement> {
+    parser.eat("savepoint");
+    parser.name().map(|_| Statement::Vacuous("RELEASE"))
 }
 
 pub fn set(parser: &mut Parser<'_>) -> Result<Statement> {

@@ -51,7 +51,7 @@ impl Zone {
     }
 
     /// Seconds east of Greenwich, so many seconds after 2000 began.
-    pub(super) fn east(self, seconds: i64) -> i32 {
+    pub fn east(self, seconds: i64) -> i32 {
         let place = match self {
             Self::Fixed(east) => return east,
             Self::Place(place) => place,

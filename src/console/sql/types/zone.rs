@@ -1,18 +1,14 @@
 //! What depends on the session's time zone. A `timestamptz` is held and handed on in UTC; the session prints it in its zone.
 
 use super::array::Array;
-use super::calendar::{self, DAY, SECOND, UNIX_EPOCH, is_infinite};
+use super::calendar::{self, DAY, SECOND, is_infinite};
 use super::interval::Interval;
 use super::{TEXT, TIMESTAMP, TIMESTAMPTZ, Type, Value, text_form};
 use crate::console::engine::Context;
 use crate::console::error::{Result, SqlError};
 use crate::console::sql::errors::{excerpt, refuse};
 use crate::console::values;
-use chrono::{DateTime, Offset, TimeZone};
 use std::borrow::Cow;
-
-/// The last years for which changes of the clocks are listed. Every calendar that there is stands among them.
-const LAST_YEARS: std::ops::Range<i64> = 2068..2096;
 
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub struct Zone(values::Zone);
@@ -38,18 +34,7 @@ impl Zone {
 
     /// Microseconds ahead of UTC.
     pub fn east(self, moment: i64) -> i64 {
-        let place = match self.0 {
-            _ if is_infinite(moment) => return 0,
-            values::Zone::Fixed(seconds) => return i64::from(seconds) * SECOND,
-            values::Zone::Place(place) => place,
-        };
-        let (year, begins) = (calendar::civil(moment.div_euclid(DAY)).0, |year| calendar::days(year, 1, 1));
-        let shape = |year| (calendar::weekday(begins(year)), begins(year + 1) - begins(year));
-        let alike = || LAST_YEARS.into_iter().find(|other| shape(*other) == shape(year));
-        let listed = if year < LAST_YEARS.end { year } else { alike().unwrap_or(year) };
-        let seconds = moment.div_euclid(SECOND) + (begins(listed) - begins(year) - UNIX_EPOCH) * 86_400;
-        let time = DateTime::from_timestamp(seconds, 0).unwrap_or_default().naive_utc();
-        i64::from(place.offset_from_utc_datetime(&time).fix().local_minus_utc()) * SECOND
+        if is_infinite(moment) { 0 } else { i64::from(self.0.east(moment.div_euclid(SECOND))) * SECOND }
     }
 
     /// What its clocks show.

@@ -206,14 +206,15 @@ pub(super) async fn work(cluster: Arc<Cluster>, client: usize) {
         // A leader that was replaced pins nothing.
         let is_pinned = !session.attempt.is_past
             && !world.is_active(super::Kind::LeaderChange)
-            && world.all_reached().get("a leader has ended").is_none();
+            && !world.all_reached().contains_key("a leader has ended");
         match ended {
             Err(error) if error.reason == Reason::TimeNotKept && is_pinned => {
                 world.broken(format!("an open snapshot: {error}"))
             }
             _ => world.event((), || format!("client {client}: {ended:?} {:?}", session.attempt)),
         }
-        let Session { attempt, .. } = session;
+        let Session { attempt, transaction, .. } = session;
+        drop(transaction);
         cluster.history.lock().unwrap().push(attempt);
         ask_for_outcome(&cluster).await;
         if world.chance(|chance| chance.happens(0.02)) {
