@@ -3,6 +3,8 @@
 mod access;
 mod bad_input;
 mod http;
+#[cfg(feature = "sql")]
+mod load;
 mod operators;
 mod raw;
 mod steps;

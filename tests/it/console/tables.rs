@@ -34,6 +34,9 @@ async fn writes_share_the_fate_of_their_transaction() {
         (CREATE, "CREATE TABLE <I>"),
         ("INSERT INTO t VALUES (1); BEGIN; SHOW nothing", "INSERT 0 1 BEGIN !42704 <E>"),
         ("COMMIT", "ROLLBACK <I>"),
+        ("BEGIN; SAVEPOINT a; RELEASE a; SAVEPOINT b", "BEGIN SAVEPOINT RELEASE SAVEPOINT <T>"),
+        ("INSERT INTO t VALUES (1); ROLLBACK TO b", "INSERT 0 1 !0A000 <E>"),
+        ("COMMIT", "ROLLBACK <I>"),
     ]);
     session.pipes(&[run("INSERT INTO t VALUES (1)"), run("SHOW nothing")], "1 2 INSERT 0 1 !42704 <I>");
     session.holds(&[(&format!("BEGIN; {count}"), "BEGIN T (0) SELECT 1 <T>")]);

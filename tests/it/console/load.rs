@@ -1,0 +1,137 @@
+//! Sums at the console while money moves, at the sources and in a table of one's own, and the daemon is killed.
+
+use super::Console;
+use crate::support::daemon::source_of;
+use crate::support::local::eventually;
+use crate::support::postgres::{Postgres, execute};
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use tokio_postgres::{Client, Error, NoTls, SimpleQueryMessage};
+
+const ACCOUNTS: u64 = 20;
+
+struct Load {
+    port: u16,
+    stops: AtomicBool,
+    /// What each client has got done.
+    turns: [AtomicU64; 4],
+}
+
+impl Load {
+    /// Gives a client a new session whenever it has lost one.
+    async fn keep(&self, client: impl AsyncFn(&Client) -> Result<(), Error>) {
+        let address = format!("host=127.0.0.1 port={} user=ada", self.port);
+        while !self.stops.load(Relaxed) {
+            let (session, connection) =
+                eventually("a session", async || tokio_postgres::connect(&address, NoTls).await.ok()).await;
+            tokio::spawn(connection);
+            let error = client(&session).await.err();
+            let code = error.as_ref().and_then(Error::code).map_or("", |code| code.code());
+            assert!(!code.starts_with("XX") && !code.starts_with("42"), "{error:?}");
+        }
+    }
+
+    fn has_turned(&self, client: usize) -> bool {
+        self.turns[client].fetch_add(1, Relaxed);
+        self.stops.load(Relaxed)
+    }
+
+    async fn move_at_the_sources(&self, servers: &[Postgres; 2]) {
+        let sessions = [servers[0].connect().await, servers[1].connect().await];
+        for turn in (0..).take_while(|_| !self.stops.load(Relaxed)) {
+            for (session, change) in sessions.iter().zip(["+", "-"]) {
+                let update =
+                    format!("UPDATE accounts SET balance = balance {change} 1.01 WHERE id / 2 = {}", turn % 10);
+                execute(session, &format!("BEGIN; {update}; PREPARE TRANSACTION 't{turn}'")).await;
+            }
+            for session in &sessions {
+                execute(session, &format!("COMMIT PREPARED 't{turn}'")).await;
+            }
+        }
+    }
+
+    async fn move_here(&self, session: &Client) -> Result<(), Error> {
+        loop {
+            let turn = self.turns[0].load(Relaxed);
+            let update = |change, id| format!("UPDATE purses SET balance = balance {change} 0.07 WHERE id = {id}");
+            let (plus, minus) = (update("+", turn % ACCOUNTS), update("-", turn * 7 % ACCOUNTS));
+            session.batch_execute(&format!("BEGIN; {plus}; {minus}; COMMIT")).await?;
+            if self.has_turned(0) {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn sum(&self, session: &Client) -> Result<(), Error> {
+        let query = "SELECT count(*), sum(a.balance) = 0, sum(p.balance) = 0 FROM accounts a JOIN purses p USING (id)";
+        loop {
+            let row = session.query_one(query, &[]).await?;
+            assert_eq!((row.get(0), row.get(1), row.get(2)), (ACCOUNTS as i64, true, true));
+            if self.has_turned(1) {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn follow(&self, client: usize, table: &str, session: &Client) -> Result<(), Error> {
+        session.batch_execute(&format!("BEGIN; DECLARE c CURSOR FOR SUBSCRIBE {table} WITH (PROGRESS)")).await?;
+        let (mut cents, mut newest) = (HashMap::new(), 0);
+        loop {
+            let mut has_changed = false;
+            for message in session.simple_query("FETCH ALL c").await? {
+                let SimpleQueryMessage::Row(row) = message else { continue };
+                let time: u64 = row.get(0).unwrap().parse().unwrap();
+                assert!(time >= std::mem::replace(&mut newest, time));
+                let Some(id) = row.get(3) else { continue };
+                cents.insert(id.to_owned(), row.get(4).unwrap().replace('.', "").parse::<i64>().unwrap());
+                has_changed = true;
+            }
+            assert_eq!((cents.len() as u64, cents.values().sum::<i64>()), (ACCOUNTS, 0), "{table}: {cents:?}");
+            if has_changed && self.has_turned(client) || self.stops.load(Relaxed) {
+                return Ok(());
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn queries_and_subscribers_see_whole_transactions_through_kills() {
+    let servers = [Postgres::start().await, Postgres::start().await];
+    let filled = |table: &str, first: u64, step: u64| {
+        let rows: Vec<_> = (first..ACCOUNTS).step_by(step as usize).map(|id| format!("({id}, 0)")).collect();
+        let create = format!("CREATE TABLE {table} (id int PRIMARY KEY, balance numeric(12, 2))");
+        [create, format!("INSERT INTO {table} VALUES {}", rows.join(", "))]
+    };
+    for (server, first) in servers.iter().zip(0..) {
+        server.execute(&filled("accounts", first, 2).join("; ")).await;
+        server.execute("CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    }
+    let mut console = Console::start_with(&source_of(&servers)).await;
+    let session = console.connect("user=ada").await.unwrap();
+    for statement in filled("purses", 0, 1) {
+        execute(&session, &statement).await;
+    }
+
+    let load = Load { port: console.port, stops: false.into(), turns: Default::default() };
+    let kills = async {
+        for kill in 0..=4 {
+            for turns in &load.turns {
+                let wanted = turns.load(Relaxed) + 5;
+                eventually("each client goes on", async || (turns.load(Relaxed) >= wanted).then_some(())).await;
+            }
+            if kill < 4 {
+                console.daemon.kill();
+                console.daemon.start();
+            }
+        }
+        load.stops.store(true, Relaxed);
+    };
+    tokio::join!(
+        kills,
+        load.move_at_the_sources(&servers),
+        load.keep(async |session| load.move_here(session).await),
+        load.keep(async |session| load.sum(session).await),
+        load.keep(async |session| load.follow(2, "accounts", session).await),
+        load.keep(async |session| load.follow(3, "purses", session).await),
+    );
+}
