@@ -229,7 +229,8 @@ fn hidden_keys() -> impl Iterator<Item = Option<Bytes>> {
     (0_u64..).map(move |row| Some(format!("{now:013x}{statement:016x}{row:08x}").into()))
 }
 
-/// An update that keeps its key is a put. Deletes come before all puts, so that rows may swap their keys.
+/// An update that keeps its key is a put. A hidden key is not kept: subscribers must hear which row went. Deletes come before all puts,
+/// so that rows may swap their keys.
 fn local_changes(shape: &Shape, changes: Vec<Change>) -> Result<Vec<LocalChange>> {
     let mut hidden = has_hidden_key(shape).then(hidden_keys);
     let (mut moved, mut local) = (Vec::new(), Vec::with_capacity(changes.len()));
@@ -241,8 +242,9 @@ fn local_changes(shape: &Shape, changes: Vec<Change>) -> Result<Vec<LocalChange>
             (Change::Insert(values) | Change::Put(values), Some(keys)) => {
                 LocalChange::Put(values.into_iter().chain(keys.next()).collect())
             }
-            (Change::Update(name, values), Some(_)) => {
-                LocalChange::Put(values.into_iter().chain(key_texts(&name).into_iter().map(Some)).collect())
+            (Change::Update(name, values), Some(keys)) => {
+                moved.push(LocalChange::Delete(key_texts(&name)));
+                LocalChange::Put(values.into_iter().chain(keys.next()).collect())
             }
             (Change::Update(name, values), None) if row_name(shape, &shape.put(&values)?.row) == name => {
                 LocalChange::Put(values)

@@ -164,7 +164,10 @@ impl Session {
     }
 
     pub fn report_settings(&mut self, client: &mut dyn Client) {
-        for (name, value) in self.shared.lock_settings().news() {
+        let is_standby = self.shared.console.daemon.must_lead().is_err();
+        let mut settings = self.shared.lock_settings();
+        settings.set_standby(is_standby);
+        for (name, value) in settings.news() {
             client.push(Reply::Setting(&name, &value));
         }
     }

@@ -41,7 +41,12 @@ impl Session {
         let sink = if fields.is_some() { Sink::Rows(&presenter) } else { Sink::Nowhere };
         let count = most.filter(|_| fields.is_some()).unwrap_or(u64::MAX);
         let sent = rows.send(Wanted { count, ..Wanted::ALL }, sink, &self.watch, client).await?;
-        Ok((sent < count).then(|| rows.tag.clone().unwrap_or_else(|| format!("SELECT {sent}"))))
+        let tag = (sent < count).then(|| rows.tag.clone().unwrap_or_else(|| format!("SELECT {sent}")));
+        if fields.is_none() {
+            // Or a second Execute would answer a write's tag, and write nothing.
+            portal.progress = Progress::Done;
+        }
+        Ok(tag)
     }
 
     pub(super) fn presenter(&self, fields: &[Field], formats: &Formats) -> Result<Presenter> {

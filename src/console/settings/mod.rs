@@ -147,6 +147,15 @@ impl Settings {
         Ok(())
     }
 
+    /// Clients that are given several hosts find the leader by this.
+    pub fn set_standby(&mut self, is_standby: bool) {
+        let value = if is_standby { "on" } else { "off" };
+        if self.get("in_hot_standby") != value {
+            self.initial.insert("in_hot_standby".into(), value.into());
+            self.is_reported = false;
+        }
+    }
+
     /// The names that `RESET ALL` resets.
     #[must_use]
     pub fn changed(&self) -> Vec<String> {

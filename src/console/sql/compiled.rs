@@ -68,6 +68,7 @@ fn compile(text: &str, parameters: Vec<Type>, context: &dyn Context, depth_max: 
     let plan = optimise(plan, needed);
     let access = match (&change, &as_of) {
         (Some(_), _) => Access::Write,
+        // `AS OF` reads in a transaction of its own, and leaves the session's as a constant does.
         (None, None) if binder.used.iter().any(|(_, origin)| matches!(origin, Origin::Table(_))) => Access::Read,
         _ => Access::Constant,
     };

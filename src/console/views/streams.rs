@@ -22,6 +22,7 @@ pub const COLUMNS: Columns = &[
 ];
 
 pub async fn rows(daemon: &Daemon) -> Result<Vec<Values>> {
+    daemon.must_lead()?;
     Ok(daemon.inspect.status().await.streams.into_iter().map(row).collect())
 }
 

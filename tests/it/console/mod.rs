@@ -31,13 +31,18 @@ impl Console {
         Self::start_with("").await
     }
 
-    /// `more` follows the addresses in `[console]`.
     async fn start_with(more: &str) -> Self {
+        let console = Self::spawn(more);
+        console.daemon.until_ready().await;
+        console
+    }
+
+    /// `more` follows the addresses in `[console]`.
+    fn spawn(more: &str) -> Self {
         let (port, http) = (free_port(), free_port());
         let mut daemon =
             Daemon::new(&format!("[console]\nlisten = '127.0.0.1:{port}'\nhttp = '127.0.0.1:{http}'\n{more}"));
         daemon.start();
-        daemon.until_ready().await;
         Self { daemon, port, http }
     }
 

@@ -1,7 +1,8 @@
 //! The daemon's state as views, and the operators' commands.
 
 use super::{Console, code};
-use crate::support::daemon::source_tablet;
+use crate::support::daemon::{Daemon, source_tablet};
+use crate::support::log_server::{LogKind, LogServer};
 use crate::support::postgres::{Postgres, execute};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -58,4 +59,21 @@ async fn an_operator_sees_why_a_transaction_waits_and_has_a_table_copied_again()
     );
     assert!(console.audited(&["recopy", "public.t of b", "done"]));
     assert!(console.psql("", &["TRIM"]).starts_with("TRIM\nNOTICE:  collected 0 versions"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_of_several_hosts_finds_the_leader() {
+    let (log, (_tablets, port)) = (LogServer::start(LogKind::Folder).await, Daemon::tablets(&["r0"]));
+    let replica =
+        format!("[replica]\nkind = 'grpc'\n[[replica.tablets]]\nname = 'r0'\nurl = 'http://127.0.0.1:{port}'\n");
+    let sections = replica + &log.section("log");
+    let mut leader = Console::start_with(&sections).await;
+    let standby = Console::spawn(&sections);
+    let refuses = || standby.psql("", &["SHOW STREAMS"]).contains("this is a standby").then_some(());
+    standby.daemon.until("it refuses what only the leader knows", refuses).await;
+    let hosts = format!("host=127.0.0.1,127.0.0.1 port={},{}", standby.port, leader.port);
+    let found = |wanted| standby.psql(&format!("{hosts} target_session_attrs={wanted}"), &["SHOW in_hot_standby"]);
+    assert_eq!([found("any"), found("primary"), found("read-write")], ["on\n", "off\n", "off\n"]);
+    leader.daemon.kill();
+    standby.daemon.until("it leads", || (found("primary") == "off\n").then_some(())).await;
 }

@@ -85,3 +85,16 @@ async fn a_stream_goes_on_until_it_is_cancelled_timed_out_or_left() {
     let is_empty = || console.daemon.metrics().contains("\nuntorn_console_sessions 0").then_some(());
     console.daemon.until("the sessions of those who left are gone", is_empty).await;
 }
+
+#[cfg(feature = "sql")]
+#[tokio::test(flavor = "multi_thread")]
+async fn an_update_without_a_key_says_which_row_went() {
+    let console = Console::start().await;
+    let [mut writer, mut reader] = [console.raw(), console.raw()];
+    writer
+        .holds(&[("CREATE TABLE t (a int)", "CREATE TABLE <I>"), ("INSERT INTO t VALUES (1), (2)", "INSERT 0 2 <I>")]);
+    reader.holds(&[("BEGIN; DECLARE c CURSOR FOR SUBSCRIBE t", "BEGIN DECLARE CURSOR <T>")]);
+    assert_eq!(fetch(&mut reader, "FETCH ALL c").1, ["upsert|1", "upsert|2"]);
+    writer.holds(&[("UPDATE t SET a = 4 WHERE a = 1; UPDATE t SET a = 5 WHERE a = 4", "UPDATE 1 UPDATE 1 <I>")]);
+    assert_eq!(fetch(&mut reader, "FETCH ALL c").1, ["delete|1", "upsert|5"]);
+}

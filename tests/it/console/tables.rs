@@ -1,6 +1,6 @@
 //! Tables of one's own within a session's transactions.
 
-use super::raw::run;
+use super::raw::{execute, run};
 use super::{Console, code};
 
 const CREATE: &str = "CREATE TABLE t (id int PRIMARY KEY, v text)";
@@ -39,6 +39,7 @@ async fn writes_share_the_fate_of_their_transaction() {
         ("COMMIT", "ROLLBACK <I>"),
     ]);
     session.pipes(&[run("INSERT INTO t VALUES (1)"), run("SHOW nothing")], "1 2 INSERT 0 1 !42704 <I>");
+    session.pipes(&[run("INSERT INTO t VALUES (1)"), execute("", 0)], "1 2 INSERT 0 1 !55000 <I>");
     session.holds(&[(&format!("BEGIN; {count}"), "BEGIN T (0) SELECT 1 <T>")]);
     other.pipes(
         &[run("INSERT INTO t VALUES (1)"), run("INSERT INTO t VALUES (2)")],

@@ -32,7 +32,7 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("pg_backend_pid", ">int4", Strict(|call| ok(i64::from(call.session.context.backend_pid())))),
     ("current_setting", "text>text text,bool>text", Strict(setting)),
     ("set_config", "text,text,bool>text", Volatile(set)),
-    ("pg_is_in_recovery", ">bool", Strict(|_| ok(false))),
+    ("pg_is_in_recovery", ">bool", Strict(is_standby)),
     ("pg_encoding_to_char", "int4>name", Strict(|call| ok(if call[0].int() == 6 { "UTF8" } else { "" }))),
     ("pg_client_encoding getdatabaseencoding", ">name", Strict(|_| ok("UTF8"))),
     ("pg_my_temp_schema", ">oid", Strict(|_| ok(0))),
@@ -87,6 +87,10 @@ fn version(call: &Call<'_>) -> Result<Value> {
 fn schemas(call: &Call<'_>) -> Result<Value> {
     let path = call.session.catalog().path().into_iter().skip(usize::from(!call[0].is_true()));
     ok(Array::of(NAME, path.map(Value::from).collect()))
+}
+
+fn is_standby(call: &Call<'_>) -> Result<Value> {
+    ok(call.session.context.setting("in_hot_standby").as_deref() == Some("on"))
 }
 
 fn setting(call: &Call<'_>) -> Result<Value> {
