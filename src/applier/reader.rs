@@ -48,7 +48,7 @@ pub enum NotReady {
     #[error("the replica keeps one moment of every row: it is read at safe or latest, and both are what it shows now")]
     OneMoment,
     /// The time lies above safe time.
-    #[error("{asked} lies above safe time, which is {safe}")]
+    #[error("{asked} lies above safe time, which is {safe}; ask later, or read at safe time")]
     AboveSafeTime {
         /// What was asked for.
         asked: HybridTime,

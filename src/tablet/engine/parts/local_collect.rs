@@ -42,7 +42,8 @@ pub(crate) struct LocalCollection {
 pub(crate) struct Swept {
     pub(crate) trimmed: Trimmed,
     looked_at: u64,
-    /// The newest time at which something ended that was left.
+    stubs: u64,
+    /// The newest time at which something ended that was left, stubs too.
     newest_left: HybridTime,
     /// The oldest time that was pinned meanwhile.
     pinned: HybridTime,
@@ -111,7 +112,7 @@ impl LocalCollection {
         let Some(last) = &self.last else { return self.horizon != LocalHorizon::default() };
         let is_worth = |versions: u64, part: u64| versions > 0 && versions.saturating_mul(part) >= last.looked_at;
         let unpinned = if retention.pinned > last.pinned { last.trimmed.pinned } else { 0 };
-        let left = self.written + last.trimmed.recent + last.trimmed.pinned;
+        let left = self.written + last.trimmed.recent + last.trimmed.pinned + last.stubs;
         is_worth(self.written + unpinned, WORTH_A_ROUND)
             || retention.floor() >= last.newest_left && is_worth(left, WORTH_A_LATE_ROUND)
     }
@@ -126,6 +127,7 @@ impl LocalCollection {
         let (swept, next) = self.step(shared, retention, &from, false)?;
         round.trimmed.add(swept.trimmed);
         round.looked_at += swept.looked_at;
+        round.stubs += swept.stubs;
         round.newest_left = round.newest_left.max(swept.newest_left);
         match next {
             Some(next) => self.round = Some((round, next)),
@@ -256,6 +258,10 @@ impl<S: Store> Sweep<'_, S> {
     fn settle(&mut self, chain: &KeyChain) -> Result {
         let version = |time| keys::version(chain.table, &chain.row, time, SourceTabletId::LOCAL);
         let needs_stub = chain.oldest_left.is_some_and(|oldest| oldest > self.floor);
+        if needs_stub && (chain.has_stub || !chain.going.is_empty()) {
+            self.swept.stubs += 1;
+            self.swept.newest_left = self.swept.newest_left.max(chain.oldest_left.unwrap_or_default());
+        }
         if needs_stub && !chain.has_stub && !chain.going.is_empty() {
             let stub = StoredVersion { position: LogPosition(0), row: None, number: 0 };
             self.batch.put(Space::Versions, version(HybridTime::MIN), encode(&stub)?);

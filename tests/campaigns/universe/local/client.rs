@@ -1,6 +1,6 @@
 //! A client: it appends to lists, moves money, deletes, reads, dawdles, and writes down what it saw.
 
-use super::{Cluster, TABLES};
+use super::{Cluster, Life, TABLES, served};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -55,6 +55,7 @@ impl Attempt {
 
 struct Session<'a> {
     cluster: &'a Cluster,
+    life: Arc<Life>,
     transaction: Arc<LocalTransaction>,
     attempt: Attempt,
 }
@@ -63,7 +64,8 @@ type Done<T = ()> = Result<T, LocalError>;
 
 impl<'a> Session<'a> {
     async fn begin(cluster: &'a Cluster, at: ScanAt) -> Done<Self> {
-        let transaction = cluster.tables().await.begin(at)?;
+        let (tables, life) = cluster.leader().await;
+        let transaction = tables.begin(at)?;
         let (snapshot, is_past) = (transaction.snapshot(), at != ScanAt::Safe);
         let attempt = Attempt {
             begun: Instant::now(),
@@ -74,7 +76,7 @@ impl<'a> Session<'a> {
             committing: None,
             told: Vec::new(),
         };
-        Ok(Self { cluster, transaction, attempt })
+        Ok(Self { cluster, life, transaction, attempt })
     }
 
     fn place(&self, table: usize) -> Place {
@@ -193,7 +195,7 @@ pub(super) async fn work(cluster: Arc<Cluster>, client: usize) {
             |time| cluster.history.lock().unwrap().iter().any(|earlier| !earlier.is_past && earlier.snapshot >= time);
         let at = if matches!(at, ScanAt::Time(time) if !is_closed(time)) { ScanAt::Safe } else { at };
         let Ok(mut session) = Session::begin(&cluster, at).await else { continue };
-        let ended = session.transact(&format!("{client}.{number}")).await;
+        let ended = served(&Arc::clone(&session.life), session.transact(&format!("{client}.{number}"))).await;
         world.reached(match ended.as_ref().map_err(|error| error.reason) {
             Ok(()) if session.attempt.told.is_empty() => "a transaction only reads, or its client vanishes",
             Ok(()) => "a commit",
@@ -218,7 +220,8 @@ pub(super) async fn work(cluster: Arc<Cluster>, client: usize) {
         cluster.history.lock().unwrap().push(attempt);
         ask_for_outcome(&cluster).await;
         if world.chance(|chance| chance.happens(0.02)) {
-            cluster.tables().await.trim().await.ok();
+            let (tables, life) = cluster.leader().await;
+            served(&life, tables.trim()).await.ok();
         }
     }
 }
@@ -228,9 +231,9 @@ async fn ask_for_outcome(cluster: &Cluster) {
     let attempts = cluster.history.lock().unwrap().len();
     let place = cluster.world.chance(|chance| if chance.happens(0.5) { attempts - 1 } else { chance.below(attempts) });
     let Some((id, ..)) = cluster.history.lock().unwrap()[place].id.clone() else { return };
-    let tables = cluster.tables().await;
+    let (tables, life) = cluster.leader().await;
     let asked = Instant::now();
-    match tables.outcome(&id).await {
+    match served(&life, tables.outcome(&id)).await {
         Ok(outcome) => cluster.history.lock().unwrap()[place].told.push((outcome, asked.max(Instant::now()))),
         Err(error) if error.reason == Reason::Unavailable => {}
         Err(error) => cluster.world.broken(format!("the outcome of {id}: {error}")),

@@ -23,7 +23,7 @@ use tokio::time::{sleep, timeout};
 use untorn::applier::local::LocalTables;
 use untorn::applier::{Applier, Clock, Components, CopyOptions, Host, Leadership, NamedTablet, Tablets};
 use untorn::coordinator::{LocalSettings, Settings};
-use untorn::local::Reason;
+use untorn::local::{LocalError, Reason};
 use untorn::record::{HybridTime, LocalColumn, TableId};
 use untorn::tablet::engine::TabletOptions;
 use untorn::tablet::keys::{self, KeyKind};
@@ -77,6 +77,15 @@ pub fn run(seed: u64, tracing: bool) -> Verdict {
         world
     });
     Verdict { broken: [world.all_broken(), panics].concat(), reached: world.all_reached(), lines: world.lines() }
+}
+
+/// A call runs in the leader's process. When that dies, the client's connection breaks.
+async fn served<T>(life: &Life, call: impl Future<Output = Result<T, LocalError>>) -> Result<T, LocalError> {
+    tokio::select! {
+        biased;
+        () = life.died() => Err(Reason::Unavailable.error("the leader has died")),
+        answer = call => answer,
+    }
 }
 
 struct Cluster {
@@ -133,8 +142,9 @@ impl Cluster {
                 ..Default::default()
             };
             loop {
-                match self.tables().await.create_table(table, vec![column("id", "int"), column("value", "text")]).await
-                {
+                let ((tables, life), columns) =
+                    (self.leader().await, vec![column("id", "int"), column("value", "text")]);
+                match served(&life, tables.create_table(table, columns)).await {
                     Err(error) if error.reason != Reason::TableExists => sleep(Duration::from_millis(100)).await,
                     _ => break,
                 }
@@ -157,8 +167,8 @@ impl Cluster {
         self.check_nothing_is_left().await;
     }
 
-    async fn tables(&self) -> LocalTables {
-        self.leader.subscribe().wait_for(Option::is_some).await.unwrap().clone().unwrap().0
+    async fn leader(&self) -> (LocalTables, Arc<Life>) {
+        self.leader.subscribe().wait_for(Option::is_some).await.unwrap().clone().unwrap()
     }
 
     async fn do_harm(&self) {
@@ -244,7 +254,7 @@ impl Cluster {
     /// Each row has one version, and nothing else is on disk or in the leader's memory.
     async fn check_nothing_is_left(&self) {
         sleep(Duration::from_secs(5)).await;
-        let held = self.tables().await.held();
+        let held = self.leader().await.0.held();
         if held != [0; 3] {
             self.world.broken(format!("idle: the leader holds {held:?}"));
         }
