@@ -209,7 +209,10 @@ impl Cluster {
     async fn lead_once(self: Arc<Self>, life: Arc<Life>) {
         let leads = async {
             let Ok(mut applier) = Applier::start_on(self.host(), self.components(&life)).await else { return };
-            self.leader.send_replace(Some((applier.inspector().local_tables().unwrap(), Arc::clone(&life))));
+            // One that was replaced while it started may be ready after its successor.
+            if self.leader.borrow().as_ref().is_none_or(|(_, known)| known.number() < life.number()) {
+                self.leader.send_replace(Some((applier.inspector().local_tables().unwrap(), Arc::clone(&life))));
+            }
             applier.wait().await;
         };
         tokio::select! {
