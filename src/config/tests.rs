@@ -98,7 +98,7 @@ fn every_fault_is_told_at_once() {
     let expected = [
         "data_dir: must be a string, not an integer; put it in quotes",
         "colour: is not a key that untorn knows; remove it, or write one of: data_dir, memory_budget, source, replica, \
-         log, leader, admin, metrics, console, tablet, tracing",
+         local, log, leader, admin, metrics, console, tablet, tracing",
         "admin.insecure: must be true or false, not a string; write true or false without quotes",
         "metrics.port: is not a key that untorn knows; remove it, or write one of: listen, tls, access, insecure",
         if cfg!(feature = "console") {
