@@ -1,7 +1,7 @@
 //! The console: the replica's tables and the daemon's state for any PostgreSQL tool, and over HTTP and WebSocket.
 //!
 //! [`wire`] and [`http`] speak the protocols. Each client has a [`session`], which runs the [`statement`]s about itself and about the
-//! daemon, and hands every other to the [`engine`].
+//! daemon, and hands every other to the [`mod@engine`].
 
 pub mod basic;
 mod commands;

@@ -56,7 +56,7 @@ use worker::{AnswerWhen, Queue};
 /// [`Store::sync`] makes all of them durable.
 ///
 /// # Errors
-/// [`TabletError::Poisoned`] when what is stored cannot be read.
+/// [`super::TabletError::Poisoned`] when what is stored cannot be read.
 pub fn start<S: Store>(stores: Vec<(String, S)>, options: TabletOptions) -> Result<(Vec<Engine<S>>, Vec<Worker>)> {
     let mut states = Vec::with_capacity(stores.len());
     let mut name = String::from("tablet");
