@@ -224,7 +224,7 @@ fn page(table: &AnyTable, rows: &PackedRows, wanted: &[usize]) -> Page {
 
 /// Keys for rows that have none: they rise within a statement, and with time.
 fn hidden_keys() -> impl Iterator<Item = Option<Bytes>> {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default().as_micros();
+    let now = super::now_micros();
     let statement: u64 = rand::rngs::SmallRng::from_os_rng().random();
     (0_u64..).map(move |row| Some(format!("{now:013x}{statement:016x}{row:08x}").into()))
 }

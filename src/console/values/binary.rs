@@ -5,7 +5,6 @@ use super::types::{self, Type};
 use super::{numeric, time, utf8};
 use crate::admin::status::Position;
 use crate::console::error::{Result, SqlError};
-use std::fmt::Write;
 use std::net::IpAddr;
 
 /// From the text form, and back to it. `None` is a value that the type does not have.
@@ -104,12 +103,9 @@ fn float(number: impl std::fmt::Debug) -> String {
     format!("{number:?}").trim_end_matches(".0").replace("inf", "Infinity")
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::with_capacity(2 * bytes.len()), |mut text, byte| {
-        // Writing to a string cannot fail.
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
+pub fn hex(bytes: &[u8]) -> String {
+    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
 }
 
 fn from_hex(text: &str) -> Option<Vec<u8>> {

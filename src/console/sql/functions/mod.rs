@@ -33,7 +33,7 @@ pub struct Session {
 
 impl Session {
     pub fn new(context: Arc<dyn Context>, worker: Arc<Worker>) -> Self {
-        let (zone, began_micros) = (Zone::of(&*context), time::micros_since_1970());
+        let (zone, began_micros) = (Zone::of(&*context), crate::console::now_micros());
         Self { context, worker, zone, began_micros, catalog: OnceLock::new(), patterns: patterns::Compiled::default() }
     }
 

@@ -5,8 +5,8 @@ use super::{Call, Entry, ok};
 use crate::console::error::Result;
 use crate::console::sql::errors::{fail, refuse};
 use crate::console::sql::syntax::words::quoted;
-use crate::console::sql::types::text_form::hex;
 use crate::console::sql::types::{Type, Value};
+use crate::console::values::binary::hex;
 use crate::limits::SQL_VALUE_BYTES_MAX;
 use md5::{Digest, Md5};
 

@@ -44,7 +44,7 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("current_date", ">date", Strict(|call| ok(local_now(call).div_euclid(DAY)))),
     ("localtime", ">time", Strict(|call| ok(local_now(call).rem_euclid(DAY)))),
     ("statement_timestamp", ">timestamptz", Strict(|call| ok(since_2000(call.session.began_micros)))),
-    ("clock_timestamp", ">timestamptz", Volatile(|_| ok(since_2000(micros_since_1970())))),
+    ("clock_timestamp", ">timestamptz", Volatile(|_| ok(since_2000(crate::console::now_micros())))),
     ("extract", EXTRACTED, Strict(extract)),
     ("date_part", PARTS, Strict(|call| cast(&extract(call)?, NUMERIC, FLOAT8, Zone::default()))),
     ("date_part", "text,date>float8", Strict(date_part)),
@@ -59,10 +59,6 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("age", BETWEEN, Strict(age)),
     ("generate_series", SERIES, Set(series)),
 ];
-
-pub(super) fn micros_since_1970() -> u64 {
-    std::time::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64)
-}
 
 fn since_2000(micros: u64) -> i64 {
     micros as i64 + UNIX_EPOCH * DAY

@@ -4,6 +4,7 @@ use super::zone::Zone;
 use super::{DATE, TIME, TIMESTAMPTZ, Type};
 use crate::console::error::{Result, SqlError};
 use crate::console::sql::errors::{bad_input, excerpt};
+use crate::postgres::timestamp::{self, DAYS_TO_2000};
 
 pub const SECOND: i64 = 1_000_000;
 pub const MINUTE: i64 = 60 * SECOND;
@@ -33,20 +34,14 @@ pub fn timestamp(days: i64, micros: i64) -> Result<i64> {
     moment.ok_or_else(|| overflow("timestamp"))
 }
 
-/// The year 0 is 1 BC. Years are counted from March here, so that the leap day is the last.
+/// The year 0 is 1 BC.
 pub fn days(year: i64, month: i64, day: i64) -> i64 {
-    let (year, month) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
-    let leap_days = year.div_euclid(4) - year.div_euclid(100) + year.div_euclid(400);
-    year * 365 + leap_days + (153 * month + 2) / 5 + day - 730_426
+    timestamp::days(year, month, day) - DAYS_TO_2000
 }
 
 /// The year, month and day.
 pub fn civil(days: i64) -> (i64, i64, i64) {
-    let (era, day) = ((days + 730_425).div_euclid(146_097), (days + 730_425).rem_euclid(146_097));
-    let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
-    let day = day - (365 * year + year / 4 - year / 100);
-    let month = (5 * day + 2) / 153;
-    (era * 400 + year + i64::from(month >= 10), (month + 2) % 12 + 1, day - (153 * month + 2) / 5 + 1)
+    timestamp::civil_of(days + DAYS_TO_2000)
 }
 
 pub fn days_in_month(year: i64, month: i64) -> i64 {

@@ -11,6 +11,7 @@ use super::{
 use crate::console::error::{Result, SqlError};
 use crate::console::sql::errors::{bad_input, excerpt, out_of_range, refusal};
 use crate::console::sql::syntax::words::truncated;
+use crate::console::values::binary::hex;
 use std::borrow::Cow;
 use std::num::IntErrorKind;
 
@@ -147,11 +148,6 @@ pub fn parse_uuid(text: &str) -> Option<String> {
     let is_grouped = inner.split('-').all(|group| !group.is_empty() && group.len() % 4 == 0);
     (is_grouped && digits.len() == 32 && digits.bytes().all(|digit| digit.is_ascii_hexdigit()))
         .then(|| [&digits[..8], &digits[8..12], &digits[12..16], &digits[16..20], &digits[20..]].join("-"))
-}
-
-pub fn hex(bytes: &[u8]) -> String {
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
 }
 
 fn parse_bytea(text: &str) -> Result<String> {
