@@ -28,6 +28,7 @@ pub mod limits;
 pub mod local;
 pub mod metrics;
 pub mod mvcc;
+pub mod pg_text;
 pub mod planted;
 pub mod postgres;
 pub mod proto;

@@ -101,10 +101,10 @@ pub const SQL_UNCOUNTED_BYTES: usize = 32 << 10;
 pub const SQL_TOP_ROWS_MAX: usize = 100_000;
 /// Bytes of a value that a statement computes. Values of tables pass at any size.
 pub const SQL_VALUE_BYTES_MAX: usize = 64 << 20;
-/// Elements of an array that a statement looks into: each takes some 70 bytes meanwhile.
-pub const SQL_ARRAY_ELEMENTS_MAX: usize = 1 << 20;
+/// Elements of an array that is written to a table of one's own, or that a statement looks into: each takes some 70 bytes meanwhile.
+pub const ARRAY_ELEMENTS_MAX: usize = 1 << 20;
 /// Levels of a JSON document that is rewritten as `jsonb`: each reads those below it again.
-pub const SQL_JSON_DEPTH_MAX: usize = 128;
+pub const JSONB_DEPTH_MAX: usize = 128;
 /// Bytes of a regular expression: compiling one cannot be cancelled.
 pub const SQL_PATTERN_BYTES_MAX: usize = 32 << 10;
 /// Compiled regular expressions that a statement keeps; one may take 10 MiB.
@@ -569,8 +569,6 @@ pub const LOCAL_COLUMNS_MAX: usize = 1_600;
 pub const LOCAL_NAME_BYTES_MAX: usize = 63;
 /// Bytes of the defaults of all its columns: they stand in one entry of the log.
 pub const LOCAL_DEFAULTS_BYTES_MAX: usize = 256 << 10;
-/// Levels of a `jsonb` value: each takes room on the stack.
-pub const LOCAL_JSON_DEPTH_MAX: usize = 128;
 /// Local transactions that are open at once: about 50 MB without their writes.
 pub const LOCAL_OPEN_MAX: usize = 100_000;
 /// Transactions that were aborted, of which the gRPC service still knows why.
@@ -583,6 +581,12 @@ pub const LOCAL_IDS_AHEAD: Duration = Duration::from_secs(3);
 pub const LOCAL_KEYS_AT_ONCE: usize = 4_096;
 /// Bytes of a page of an ordered scan. Each tablet has one in work and one on its way, and they should stay in the processor's cache.
 pub const SCAN_PAGE_BYTES: usize = 128 << 10;
+/// Tablets of one storage that are scanned side by side.
+pub const SCAN_THREADS: usize = 4;
+/// `read_cache` where nobody says otherwise: the pages of about two million narrow rows, and a quarter of a million single rows.
+pub const READ_CACHE_BYTES: u64 = 192 << 20;
+/// Looks of [`TIDY_LOOK_EVERY`] for which a page that nobody scans is kept: in a full cache, and else.
+pub const PAGE_CACHE_IDLE_LOOKS: (u64, u64) = (60, 900);
 /// Looks of [`TIDY_LOOK_EVERY`] after which a tablet lets go of a subscriber or a copy that has not asked again.
 pub const READER_IDLE_LOOKS: u32 = 60;
 /// Looks after which a next replica that does not ask keeps no old versions of tables of one's own: it may never come back.

@@ -106,6 +106,10 @@ pub enum Bug {
     ReadDoesNotWait,
     /// A read sees versions of any position.
     ReadIgnoresPosition,
+    /// A cached page does not hear that one of its keys is written.
+    PageMissesWrite,
+    /// It forgets that one of its keys has a version above its read point.
+    PageMissesLaterVersion,
     /// Versions are collected that readers still see.
     CollectsTooMuch,
     /// What was aborted stays among the provisional records.
@@ -164,6 +168,8 @@ pub enum Bug {
     SnapshotMoves,
     /// It reads before the tablet has applied what its snapshot shows.
     LocalReadDoesNotWait,
+    /// It reads a cached row that was written again.
+    CachedRowStays,
     /// It commits before its provisional records are durable.
     LocalStoredBeforeBarrier,
     /// It commits although a tablet has lost some of them.
@@ -230,6 +236,8 @@ impl Bug {
         Self::TruncatesAllStreams,
         Self::ReadDoesNotWait,
         Self::ReadIgnoresPosition,
+        Self::PageMissesWrite,
+        Self::PageMissesLaterVersion,
         Self::CollectsTooMuch,
         Self::AbortedStays,
         Self::RolledBackChunksCount,
@@ -263,6 +271,7 @@ impl Bug {
         Self::OwnWritesUnseen,
         Self::SnapshotMoves,
         Self::LocalReadDoesNotWait,
+        Self::CachedRowStays,
         Self::LocalStoredBeforeBarrier,
         Self::LostRecordsUnnoticed,
         Self::LocalShownBeforeDurable,

@@ -32,9 +32,10 @@ pub struct ConsoleArgs {
 }
 
 const NAME: &str = "console";
+const SUM: &str = "SELECT sum(balance) FROM accounts";
 const AGGREGATES: [(&str, &str); 4] = [
     ("count", "SELECT count(*) FROM accounts"),
-    ("sum of bigint", "SELECT sum(balance) FROM accounts"),
+    ("sum of bigint", SUM),
     ("sum of numeric", "SELECT sum(price), avg(price) FROM accounts WHERE branch < 50"),
     ("100 groups", "SELECT branch, count(*), sum(balance) FROM accounts GROUP BY branch ORDER BY branch"),
 ];
@@ -61,15 +62,20 @@ pub async fn console(args: &ConsoleArgs, out: &mut (impl Write + Send)) -> io::R
     let (daemon, url) = (Daemon::start(NAME, &folder.0)?, format!("postgres://bench@127.0.0.1:{port}/bench"));
     until(async || Ok(connect(&url).await.is_ok())).await?;
     let both = [connect(&url).await?, connect(&server.url("postgres")).await?];
-    until(async || Ok(values(&both[0], AGGREGATES[0].1).await.is_ok_and(|it| it == [args.rows.to_string()]))).await?;
+    let last = format!("SELECT id FROM accounts WHERE id = {}", args.rows);
+    until(async || Ok(values(&both[0], &last).await.is_ok_and(|found| !found.is_empty()))).await?;
 
     let session_bytes = idle_session_bytes(&daemon, &url).await?;
+    print(args, &aggregate(1, &both, "the first sum, of rows that are not cached", SUM).await?, out)?;
     for (name, query) in AGGREGATES {
-        print(args, &aggregate(args, &both, name, query).await?, out)?;
+        print(args, &aggregate(args.turns, &both, name, query).await?, out)?;
     }
     for is_prepared in [true, false] {
         print(args, &point_reads(args, &both, is_prepared).await?, out)?;
     }
+    source.run("UPDATE accounts SET balance = balance + 1 WHERE id % 100 = 0; INSERT INTO rounds VALUES (-1)").await?;
+    round_is_seen(&both[0], -1).await?;
+    print(args, &aggregate(1, &both, "a sum after one row in a hundred has changed", SUM).await?, out)?;
     print(args, &replication(args, &source, &both[0], &url).await?, out)?;
     match args.output.format {
         Format::Text => writeln!(out, "an idle session: {:.1} KiB", session_bytes as f64 / 1024.0),
@@ -118,9 +124,9 @@ fn milliseconds(since: Instant) -> f64 {
     since.elapsed().as_secs_f64() * 1e3
 }
 
-async fn aggregate(args: &ConsoleArgs, both: &[Client; 2], name: &'static str, query: &str) -> io::Result<Point> {
+async fn aggregate(turns: u32, both: &[Client; 2], name: &'static str, query: &str) -> io::Result<Point> {
     let (mut times, mut answers) = ([f64::MAX; 2], [Vec::new(), Vec::new()]);
-    for side in (0..args.turns).flat_map(|_| [0, 1]) {
+    for side in (0..turns).flat_map(|_| [0, 1]) {
         let begun = Instant::now();
         answers[side] = values(&both[side], query).await?;
         times[side] = times[side].min(milliseconds(begun));
@@ -149,6 +155,11 @@ async fn point_reads(args: &ConsoleArgs, both: &[Client; 2], is_prepared: bool) 
     Ok(Point { name: if is_prepared { "prepared point read" } else { "point read" }, baseline: "PostgreSQL", times })
 }
 
+async fn round_is_seen(watcher: &Client, round: i64) -> io::Result<()> {
+    let seen = format!("SELECT id FROM rounds WHERE id = {round}");
+    until(async || Ok(!values(watcher, &seen).await?.is_empty())).await
+}
+
 /// From the commit of an update of half of the rows until it is seen.
 async fn replication(args: &ConsoleArgs, source: &BenchSession, watcher: &Client, url: &str) -> io::Result<Point> {
     let mut times = [f64::MAX; 2];
@@ -163,8 +174,8 @@ async fn replication(args: &ConsoleArgs, source: &BenchSession, watcher: &Client
                 "UPDATE accounts SET balance = balance + 1 WHERE id <= {half}; INSERT INTO rounds VALUES ({round})"
             ))
             .await?;
-        let (begun, seen) = (Instant::now(), format!("SELECT id FROM rounds WHERE id = {round}"));
-        until(async || Ok(!values(watcher, &seen).await?.is_empty())).await?;
+        let begun = Instant::now();
+        round_is_seen(watcher, round as i64).await?;
         times[side] = times[side].min(milliseconds(begun));
         if let Some(endless) = endless {
             if endless.is_finished() {

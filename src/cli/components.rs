@@ -159,7 +159,11 @@ pub(super) fn tablets(
         ReplicaConfig::Embedded { .. } => {
             let names: Vec<_> = tablet_names(config).into_iter().map(|(name, _)| name).collect();
             let named: Vec<&str> = names.iter().map(String::as_str).collect();
-            let opened = embedded::open(&config.data_dir.join("tablets"), &named, tablet_options(config.history));
+            let opened = embedded::open(
+                &config.data_dir.join("tablets"),
+                &named,
+                tablet_options(config.history, config.read_cache),
+            );
             let (engines, workers) = opened.map_err(CommandError::of)?;
             for worker in workers {
                 spawn(worker).map_err(|error| CommandError::Failed(format!("a tablet's thread: {error}")))?;
@@ -184,9 +188,9 @@ pub(super) fn tablets(
 }
 
 /// For tablets that keep versions so long, and may be a next replica's source.
-pub(super) fn tablet_options(history_kept: Duration) -> TabletOptions {
+pub(super) fn tablet_options(history_kept: Duration, read_cache: u64) -> TabletOptions {
     let history = Some(rand::rngs::SmallRng::from_os_rng().next_u64());
-    TabletOptions { history, keep_age: Some(history_kept), ..TabletOptions::default() }
+    TabletOptions { history, keep_age: Some(history_kept), read_cache, ..TabletOptions::default() }
 }
 
 /// PostgreSQL servers as the one replica tablet; what they are to apply is staged in the data folder.

@@ -33,7 +33,11 @@ pub async fn tablet(config: TabletServerConfig, spawn: impl Fn(Worker) -> io::Re
     };
     let folder = DataDir::open(&config.data_dir)?;
     let names: Vec<&str> = config.names.iter().map(String::as_str).collect();
-    let options = TabletOptions { wal: true, wal_bytes: config.wal_retention, ..tablet_options(config.history) };
+    let options = TabletOptions {
+        wal: true,
+        wal_bytes: config.wal_retention,
+        ..tablet_options(config.history, config.read_cache)
+    };
     let opened = embedded::open(&config.data_dir.join("tablets"), &names, options);
     let (engines, workers) = opened.map_err(|error| CommandError::Failed(folder.explain(&error.to_string())))?;
     for worker in workers {

@@ -211,6 +211,12 @@ pub const KEYS: &[ConfigKey] = &[
     key("replica.tablets[].tls.server_name", Text, "the URL's host", SERVER_NAME),
     key("replica.tablets[].insecure", Flag, "false", INSECURE),
     key("replica.history", Text, "10m", "How long old versions of replicated rows can be read (embedded)"),
+    key(
+        "replica.read_cache",
+        Text,
+        "192MiB",
+        "Memory for the rows that SQL scans, and those of tables of one's own (embedded)",
+    ),
     key("local.schema", Text, "local", "The schema of the tables of one's own; no source may bring it"),
     key(
         "local.max_transaction_duration",
@@ -358,6 +364,7 @@ pub const KEYS: &[ConfigKey] = &[
         "A tablet server's file: WAL kept at most, per tablet, for readers that lag",
     ),
     key("tablet.history", Text, "10m", "A tablet server's file: how long old versions of replicated rows can be read"),
+    key("tablet.read_cache", Text, "192MiB", "A tablet server's file: memory for the rows of tables of one's own"),
     key("tablet.tls.cert", Path, "no TLS", CERT),
     key("tablet.tls.key", Path, "required with TLS", KEY),
     key("tablet.tls.client_ca", Path, "required with TLS", CLIENT_CA),

@@ -56,6 +56,8 @@ pub struct DaemonConfig {
     pub parts_within: Option<Duration>,
     /// How long embedded tablets keep old versions.
     pub history: Duration,
+    /// Bytes of rows that they keep in memory for readers.
+    pub read_cache: u64,
     pub local: crate::coordinator::LocalSettings,
     /// Who owns the transaction records.
     pub leader: LeaderConfig,
@@ -79,6 +81,8 @@ pub struct TabletServerConfig {
     pub names: Vec<String>,
     /// How long its tablets keep old versions.
     pub history: Duration,
+    /// Bytes of rows that they keep in memory for readers.
+    pub read_cache: u64,
     /// Bytes of WAL kept at most, per tablet, for readers that have not acknowledged.
     pub wal_retention: u64,
     /// Where metrics are served, if anywhere.

@@ -37,7 +37,7 @@ pub struct TableColumn {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Page {
     pub rows: usize,
-    /// What [`Change`] names each row by; only of a table of one's own.
+    /// What [`Change`] names each row by: of a table of one's own, where they were asked for.
     pub keys: Vec<Key>,
     pub columns: Vec<TextColumn>,
 }
@@ -52,6 +52,7 @@ pub struct TextColumn {
 }
 
 impl TextColumn {
+    #[inline]
     pub fn push(&mut self, value: Option<&[u8]>) {
         self.text.extend_from_slice(value.unwrap_or_default());
         self.ends.push(self.text.len());
@@ -105,7 +106,9 @@ pub trait Database: Send + Sync {
     fn local_schema(&self) -> String;
 
     /// Every table, as it is now.
-    fn tables(&self) -> Result<Vec<Arc<Table>>>;
+    fn tables(&self) -> Vec<Arc<Table>>;
+
+    fn table(&self, schema: &str, name: &str) -> Option<Arc<Table>>;
 
     /// Fixes what a transaction sees: replicated tables at this read point, tables of one's own as they are now, or at the
     /// time if one is named. It is quick, and a transaction that is dropped is rolled back.
@@ -124,9 +127,8 @@ pub trait Database: Send + Sync {
 /// One moment of all tables, with the transaction's own writes on top.
 #[async_trait]
 pub trait Transaction: Send + Sync {
-    /// These columns of all rows, as streams that may be read side by side. Rows come in no order. Writes that follow the call are
-    /// not seen.
-    fn scan(&self, table: &Table, columns: &[usize]) -> Result<Vec<Pages>>;
+    /// The columns at these places, which rise, of all rows. Rows come in no order. Writes that follow the call are not seen.
+    fn scan(&self, table: &Table, columns: &[usize], with_keys: bool) -> Result<Pages>;
 
     /// The row whose key columns have these values, in the order of the table's columns. In a replicated table they must be spelled
     /// as PostgreSQL prints them.

@@ -105,8 +105,14 @@ impl Database for Replica {
         self.0.settings().schema.clone()
     }
 
-    fn tables(&self) -> Result<Vec<Arc<Table>>> {
-        Ok(self.0.all().iter().map(described).collect())
+    fn tables(&self) -> Vec<Arc<Table>> {
+        self.0.all().iter().map(described).collect()
+    }
+
+    fn table(&self, schema: &str, name: &str) -> Option<Arc<Table>> {
+        // A change stream service may name a table without a schema.
+        let bare = || self.0.named(name).filter(|_| schema == "public" && split_table_name(name).is_none());
+        self.0.named(&table_name(schema, name)).or_else(bare).as_ref().map(described)
     }
 
     fn begin(&self, at: ScanAt) -> Result<Arc<dyn Transaction>> {
@@ -204,20 +210,19 @@ fn key_texts(name: &Key) -> Vec<Bytes> {
     name.columns().unwrap_or_default().into_iter().map(Bytes::from).collect()
 }
 
-fn page(table: &AnyTable, rows: &PackedRows, wanted: &[usize]) -> Page {
+fn page(table: &AnyTable, rows: &PackedRows, wanted: &[usize], with_keys: bool) -> Page {
     let column = || TextColumn {
-        text: Vec::new(),
+        text: Vec::with_capacity(8 * rows.len()),
         ends: Vec::with_capacity(rows.len()),
         is_null: Vec::with_capacity(rows.len()),
     };
     let mut columns: Vec<_> = wanted.iter().map(|_| column()).collect();
     for row in rows.iter().filter(|_| !wanted.is_empty()) {
-        let cells = table.cells(row.row);
-        columns.iter_mut().zip(wanted).for_each(|(column, place)| column.push(cells.get(*place).copied().flatten()));
+        table.pick(row.row, wanted, |number, cell| columns[number].push(cell));
     }
     let keys = match table {
-        AnyTable::Local(shape) => rows.iter().map(|row| row_name(shape, row.row)).collect(),
-        AnyTable::Replicated(_) => Vec::new(),
+        AnyTable::Local(shape) if with_keys => rows.iter().map(|row| row_name(shape, row.row)).collect(),
+        _ => Vec::new(),
     };
     Page { rows: rows.len(), keys, columns }
 }
@@ -261,16 +266,16 @@ fn local_changes(shape: &Shape, changes: Vec<Change>) -> Result<Vec<LocalChange>
 
 #[async_trait]
 impl Transaction for ReplicaTransaction {
-    fn scan(&self, table: &Table, columns: &[usize]) -> Result<Vec<Pages>> {
+    fn scan(&self, table: &Table, columns: &[usize], with_keys: bool) -> Result<Pages> {
         let (table, wanted) = (self.table(table)?, columns.to_vec());
         let scan = self.transaction.scan(&table, KeyRange::default(), None)?;
         // Who selects from a small table of his own without ORDER BY likes to see it in order.
         let scan = if table.id().is_local() { scan } else { scan.in_any_order() };
-        let pages = try_unfold((scan, table, wanted), |(mut scan, table, wanted)| async move {
+        let pages = try_unfold((scan, table, wanted), move |(mut scan, table, wanted)| async move {
             let Some(rows) = scan.next().await? else { return Ok(None) };
-            Ok(Some((page(&table, &rows, &wanted), (scan, table, wanted))))
+            Ok(Some((page(&table, &rows, &wanted, with_keys), (scan, table, wanted))))
         });
-        Ok(vec![pages.boxed()])
+        Ok(pages.boxed())
     }
 
     async fn get(&self, table: &Table, key: &[Bytes]) -> Result<Option<(Key, Values)>> {

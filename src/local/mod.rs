@@ -47,6 +47,7 @@ mod error;
 mod ids;
 mod ledger;
 mod shape;
+mod sort_bytes;
 pub mod value;
 mod writes;
 

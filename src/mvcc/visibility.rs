@@ -162,6 +162,16 @@ impl Truncations {
         switches.iter().any(|switch| switch.position <= through && time < switch.time)
     }
 
+    /// Whether a reader sees every truncation and switch of a table.
+    #[must_use]
+    pub fn are_all_seen(&self, table: TableId, at: ReadPoint) -> bool {
+        let parts = (table, SourceTabletId(0))..=(table, SourceTabletId(u32::MAX));
+        let mut truncations = self.by_origin.range(parts.clone()).flat_map(|(_, all)| all);
+        let mut switches = self.switches.range(parts).flat_map(|(_, all)| all);
+        truncations.all(|truncation| sees(at, truncation.time, truncation.position))
+            && switches.all(|switch| sees(at, switch.time, switch.position))
+    }
+
     /// The last switch that a reader sees.
     fn switch_at(&self, table: TableId, stream: SourceTabletId, at: ReadPoint) -> Option<&SwitchAt> {
         let switches = self.switches.get(&(table, stream))?;
@@ -342,6 +352,7 @@ impl<'a> Chain<'a> {
     }
 
     /// Offers the next version.
+    #[inline]
     pub fn offer(&mut self, stamp: &Stamp) -> Offer {
         if planted(Bug::LastAppliedWins) && self.best.is_some() && sees(self.at, stamp.time, stamp.position) {
             if self.position < stamp.position {

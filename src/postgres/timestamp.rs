@@ -40,13 +40,6 @@ pub fn date_number(text: &str) -> Option<i32> {
     i32::try_from(days_from_2000(text.as_bytes().try_into().ok()?)?).ok()
 }
 
-/// The date that [`date_number`] counted.
-#[must_use]
-pub fn date_text(number: i64) -> Option<String> {
-    let (year, month, day) = civil_of(number + DAYS_TO_2000);
-    (1..=9999).contains(&year).then(|| format!("{year:04}-{month:02}-{day:02}"))
-}
-
 /// Microseconds from 2000-01-01 to a `timestamp`, or from its midnight in UTC to a `timestamptz` that is printed in UTC, of the years 1
 /// to 9999. It is told of every row that is written, so nothing here looks twice.
 #[must_use]
@@ -98,8 +91,7 @@ pub fn from_text(text: &str) -> Option<u64> {
 }
 
 /// Seconds of `HH`, `HHMM` or `HH:MM`, as far as zones go.
-#[must_use]
-pub fn offset_seconds(text: &str) -> Option<i64> {
+fn offset_seconds(text: &str) -> Option<i64> {
     let (hours, minutes) = match *text.as_bytes() {
         [h, i] => (number(&[h, i])?, 0),
         [h, i, m, n] | [h, i, b':', m, n] => (number(&[h, i])?, number(&[m, n])?),
@@ -109,7 +101,7 @@ pub fn offset_seconds(text: &str) -> Option<i64> {
 }
 
 /// From `.5` to 500,000; what is finer than that the server rounds.
-pub(crate) fn micros(fraction: &[u8]) -> Option<i64> {
+fn micros(fraction: &[u8]) -> Option<i64> {
     let Some((point, digits)) = fraction.split_first() else { return Some(0) };
     let missing = 6_usize.checked_sub(digits.len())?;
     (*point == b'.').then(|| number(digits))?.map(|number| number * 10_i64.pow(missing as u32))
@@ -134,19 +126,19 @@ pub(crate) const DAYS_TO_2000: i64 = 730_425;
 /// [`days`] of 1970-01-01.
 const DAYS_TO_1970: i64 = 719_468;
 
-pub(crate) fn era(text: &str) -> (&str, bool) {
+fn era(text: &str) -> (&str, bool) {
     text.strip_suffix(" BC").map_or((text, false), |text| (text, true))
 }
 
 /// Year (astronomical: 1 BC is 0), month, day.
-pub(crate) fn civil(date: &str, bc: bool) -> Option<(i64, i64, i64)> {
+fn civil(date: &str, bc: bool) -> Option<(i64, i64, i64)> {
     let mut parts = date.splitn(3, '-').map(|part| part.parse::<i32>().ok().map(i64::from));
     let (year, month, day) = (parts.next()??, parts.next()??, parts.next()??);
     Some((if bc { 1 - year } else { year }, month, day))
 }
 
 /// Seconds since midnight, and the fraction with its point as it stands.
-pub(crate) fn clock(time: &str) -> Option<(i64, &str)> {
+fn clock(time: &str) -> Option<(i64, &str)> {
     let (whole, fraction) = time.split_at(time.find('.').unwrap_or(time.len()));
     Some((sexagesimal(whole)?, fraction))
 }

@@ -2,26 +2,44 @@
 
 use super::{Cell, HybridTime, Row};
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 
-/// As [`Cell`], in the same bytes.
-#[derive(Serialize, Deserialize)]
-enum CellRef<'a> {
-    Null,
-    Text(#[serde(serialize_with = "as_bytes")] &'a [u8]),
-    Unchanged,
+/// The variants of [`Cell`], as postcard writes them.
+const NULL: u8 = 0;
+const TEXT: u8 = 1;
+
+/// As postcard writes a number. By hand, because a scan reads several for each row.
+fn put_number(mut number: usize, out: &mut Vec<u8>) {
+    while number >= 0x80 {
+        out.push(number as u8 | 0x80);
+        number >>= 7;
+    }
+    out.push(number as u8);
 }
 
-fn as_bytes<S: serde::Serializer>(bytes: &&[u8], serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_bytes(bytes)
+#[inline]
+fn take_number(bytes: &mut &[u8]) -> Option<usize> {
+    let mut number = 0;
+    for shift in [0, 7, 14, 21, 28] {
+        let byte = *bytes.split_off_first()?;
+        number |= usize::from(byte & 0x7F) << shift;
+        if byte < 0x80 {
+            return Some(number);
+        }
+    }
+    None
 }
 
 /// The bytes of a [`Row`] with these cells.
 pub fn pack_row<'a>(schema_version: u32, cells: impl ExactSizeIterator<Item = Option<&'a [u8]>>, out: &mut Vec<u8>) {
-    // Numbers and bytes always go into a vector.
-    let _ = super::codec::payload_behind(&(schema_version, cells.len()), out);
+    put_number(schema_version as usize, out);
+    put_number(cells.len(), out);
     for cell in cells {
-        let _ = super::codec::payload_behind(&cell.map_or(CellRef::Null, CellRef::Text), out);
+        out.push(if cell.is_some() { TEXT } else { NULL });
+        if let Some(text) = cell {
+            put_number(text.len(), out);
+            out.extend_from_slice(text);
+        }
     }
 }
 
@@ -34,10 +52,11 @@ pub struct PackedCells<'a> {
 }
 
 impl<'a> PackedCells<'a> {
+    #[inline]
     #[must_use]
-    pub fn of(row: &'a [u8]) -> Self {
-        let head = postcard::take_from_bytes::<(u32, usize)>(row);
-        head.map(|((schema_version, left), rest)| Self { schema_version, left, rest }).unwrap_or_default()
+    pub fn of(mut rest: &'a [u8]) -> Self {
+        let head = take_number(&mut rest).zip(take_number(&mut rest));
+        head.map(|(version, left)| Self { schema_version: version as u32, left, rest }).unwrap_or_default()
     }
 
     #[must_use]
@@ -53,12 +72,11 @@ impl<'a> Iterator for PackedCells<'a> {
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         self.left = self.left.checked_sub(1)?;
-        let (cell, rest) = postcard::take_from_bytes(self.rest).ok()?;
-        self.rest = rest;
-        Some(match cell {
-            CellRef::Text(text) => Some(text),
-            CellRef::Null | CellRef::Unchanged => None,
-        })
+        if *self.rest.split_off_first()? != TEXT {
+            return Some(None);
+        }
+        let length = take_number(&mut self.rest)?;
+        self.rest.split_off(..length).map(Some)
     }
 }
 
@@ -108,6 +126,40 @@ pub struct PackedRows {
 }
 
 impl PackedRows {
+    #[must_use]
+    pub fn with_capacity(rows: usize, bytes: usize) -> Self {
+        Self { bytes: Vec::with_capacity(bytes), ends: Vec::with_capacity(rows), more: false }
+    }
+
+    /// Of rows in key order those above a key, until they have `max_bytes`.
+    #[must_use]
+    pub fn following(rows: Arc<Self>, after: &[u8], max_bytes: usize) -> Self {
+        let before_last = rows.len().checked_sub(2).map_or(0, |place| rows.ends[place].1);
+        if before_last < max_bytes && rows.get(0).is_none_or(|first| first.key > after) {
+            return Arc::unwrap_or_clone(rows);
+        }
+        let mut part = Self::default();
+        for row in rows.iter().skip_while(|row| row.key <= after) {
+            part.more = !part.is_empty() && part.bytes() >= max_bytes;
+            if part.more {
+                break;
+            }
+            part.push(row);
+        }
+        part
+    }
+
+    pub fn shrink_to_fit(&mut self) {
+        self.bytes.shrink_to_fit();
+        self.ends.shrink_to_fit();
+    }
+
+    /// Bytes that they take.
+    #[must_use]
+    pub fn memory(&self) -> usize {
+        self.bytes.len() + size_of_val(&self.ends[..])
+    }
+
     #[inline]
     pub fn push(&mut self, PackedRow { key, row, time }: PackedRow<'_>) {
         self.bytes.extend_from_slice(key);
@@ -145,6 +197,7 @@ impl PackedRows {
         self.get(self.len().checked_sub(1)?)
     }
 
+    #[inline]
     pub fn iter(&self) -> impl Iterator<Item = PackedRow<'_>> {
         (0..self.len()).filter_map(|place| self.get(place))
     }

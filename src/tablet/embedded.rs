@@ -5,7 +5,7 @@
 use super::TabletError;
 use super::engine::{Engine, TabletOptions, Worker, start};
 use super::pieces::{Pieces, Sizes};
-use super::store::{Read, Space, Store, StoreBatch, StoreFailed, StoreScan};
+use super::store::{Read, Scanned, Space, Store, StoreBatch, StoreFailed};
 use crate::limits::{
     OWNER_WAIT_MS, ROOM_BUSY_BYTES, ROOM_BYTES, STORE_CACHE_BYTES, STORE_JOURNAL_BYTES, STORE_MEMTABLE_BYTES_MAX,
     STORE_MEMTABLE_BYTES_MIN, STORE_MEMTABLES_BYTES, STORE_MERGED_AT_FILES, STORE_UNMERGED_FILES_MAX,
@@ -201,8 +201,8 @@ fn probe(folder: &Path) -> std::io::Result<()> {
     written
 }
 
-fn entries(iter: fjall::Iter) -> impl Iterator<Item = Result<(Slice, Slice), StoreFailed>> {
-    iter.map(|entry| entry.into_inner().map_err(failed("cannot read")))
+fn entries(mut range: Option<fjall::Iter>) -> impl Iterator<Item = Result<(Slice, Slice), StoreFailed>> {
+    std::iter::from_fn(move || Some(range.as_mut()?.next()?.into_inner().map_err(failed("cannot read"))))
 }
 
 impl Read for LsmView {
@@ -212,11 +212,8 @@ impl Read for LsmView {
         self.snapshot.get(self.store.space(space), key).map_err(failed("cannot read"))
     }
 
-    fn scan(&self, space: Space, from: &[u8], below: &[u8]) -> StoreScan<'_, Self> {
-        if from >= below {
-            return Box::new(std::iter::empty());
-        }
-        Box::new(entries(self.snapshot.range(self.store.space(space), from..below)))
+    fn scan<'a>(&'a self, space: Space, from: &[u8], below: &[u8]) -> impl Iterator<Item = Scanned<Self>> + use<'a> {
+        entries((from < below).then(|| self.snapshot.range(self.store.space(space), from..below)))
     }
 }
 
@@ -227,11 +224,8 @@ impl Read for LsmStore {
         self.space(space).get(key).map_err(failed("cannot read"))
     }
 
-    fn scan(&self, space: Space, from: &[u8], below: &[u8]) -> StoreScan<'_, Self> {
-        if from >= below {
-            return Box::new(std::iter::empty());
-        }
-        Box::new(entries(self.space(space).range(from..below)))
+    fn scan<'a>(&'a self, space: Space, from: &[u8], below: &[u8]) -> impl Iterator<Item = Scanned<Self>> + use<'a> {
+        entries((from < below).then(|| self.space(space).range(from..below)))
     }
 }
 

@@ -471,6 +471,7 @@ impl<'a> VersionKey<'a> {
     }
 
     /// Takes a key apart; `None` if it is not a version's.
+    #[inline]
     #[must_use]
     pub fn parse(bytes: &'a [u8]) -> Option<Self> {
         let (body, tail) = bytes.split_at_checked(bytes.len().checked_sub(12)?)?;

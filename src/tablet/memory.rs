@@ -2,11 +2,10 @@
 
 use super::TabletError;
 use super::engine::{Engine, TabletOptions, Worker, start};
-use super::store::{Read, Space, Store, StoreBatch, StoreFailed, StoreScan};
+use super::store::{Read, Scanned, Space, Store, StoreBatch, StoreFailed};
 use bytes::Bytes;
 use parking_lot::RwLock;
 use std::collections::BTreeMap;
-use std::ops::Bound;
 use std::sync::Arc;
 
 type Map = BTreeMap<(Space, Vec<u8>), Bytes>;
@@ -33,12 +32,9 @@ impl Read for MemoryView {
         Ok(self.0.get(&(space, key.to_vec())).cloned())
     }
 
-    fn scan(&self, space: Space, from: &[u8], below: &[u8]) -> StoreScan<'_, Self> {
-        if from >= below {
-            return Box::new(std::iter::empty());
-        }
-        let range = (Bound::Included((space, from.to_vec())), Bound::Excluded((space, below.to_vec())));
-        Box::new(self.0.range(range).map(|((_, key), value)| Ok((Bytes::copy_from_slice(key), value.clone()))))
+    fn scan<'a>(&'a self, space: Space, from: &[u8], below: &[u8]) -> impl Iterator<Item = Scanned<Self>> + use<'a> {
+        let range = (space, from.to_vec())..(space, below.max(from).to_vec());
+        self.0.range(range).map(|((_, key), value)| Ok((Bytes::copy_from_slice(key), value.clone())))
     }
 }
 
@@ -49,9 +45,9 @@ impl Read for MemoryStore {
         MemoryView(self.now()).get(space, key)
     }
 
-    fn scan(&self, space: Space, from: &[u8], below: &[u8]) -> StoreScan<'_, Self> {
+    fn scan<'a>(&'a self, space: Space, from: &[u8], below: &[u8]) -> impl Iterator<Item = Scanned<Self>> + use<'a> {
         let entries: Vec<_> = MemoryView(self.now()).scan(space, from, below).collect();
-        Box::new(entries.into_iter())
+        entries.into_iter()
     }
 }
 

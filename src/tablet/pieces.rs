@@ -8,7 +8,7 @@
 //! No other value begins as a head does: all begin with the version of their format.
 
 use super::keys::{self, KeyKind};
-use super::store::{Read, Space, Store, StoreBatch, StoreFailed, StoreScan};
+use super::store::{Read, Scanned, Space, Store, StoreBatch, StoreFailed};
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use std::sync::Arc;
@@ -38,6 +38,7 @@ impl PiecesHead {
         [&[HEAD][..], &self.id.to_be_bytes(), &self.pieces.to_be_bytes(), &self.bytes.to_be_bytes()].concat()
     }
 
+    #[inline]
     fn read(value: &[u8]) -> Option<Self> {
         let (id, rest) = value.strip_prefix(&[HEAD])?.split_first_chunk()?;
         let (pieces, rest) = rest.split_first_chunk()?;
@@ -51,6 +52,7 @@ impl PiecesHead {
     }
 
     /// The whole value; `None` where a piece is gone.
+    #[cold]
     fn whole<R: Read>(self, read: &R, space: Space) -> Result<Option<Vec<u8>>, StoreFailed> {
         let mut whole = Vec::with_capacity(usize::try_from(self.bytes).unwrap_or_default());
         for number in 0..self.pieces {
@@ -92,11 +94,12 @@ impl<V: Read> Read for PiecesView<V> {
         self.0.get(space, key)?.map(|value| whole(&self.0, space, value)).transpose()
     }
 
-    fn scan(&self, space: Space, from: &[u8], below: &[u8]) -> StoreScan<'_, Self> {
+    fn scan<'a>(&'a self, space: Space, from: &[u8], below: &[u8]) -> impl Iterator<Item = Scanned<Self>> + use<'a, V> {
         scan(&self.0, space, from, below)
     }
 }
 
+#[inline]
 fn whole<R: Read>(read: &R, space: Space, value: R::Slice) -> Result<Value<R::Slice>, StoreFailed> {
     match PiecesHead::read(value.as_ref()) {
         None => Ok(Value::Stored(value)),
@@ -112,11 +115,11 @@ fn scan<'a, R: Read>(
     space: Space,
     from: &[u8],
     below: &[u8],
-) -> Box<dyn Iterator<Item = Result<PiecedEntry<R>, StoreFailed>> + 'a> {
-    Box::new(read.scan(space, from, below).map(move |entry| {
+) -> impl Iterator<Item = Result<PiecedEntry<R>, StoreFailed>> + use<'a, R> {
+    read.scan(space, from, below).map(move |entry| {
         let (key, value) = entry?;
         Ok((Value::Stored(key), whole(read, space, value)?))
-    }))
+    })
 }
 
 /// The heads that are there, by space and key.
@@ -189,7 +192,7 @@ impl<S: Store> Read for Pieces<S> {
         self.store.get(space, key)?.map(|value| whole(&self.store, space, value)).transpose()
     }
 
-    fn scan(&self, space: Space, from: &[u8], below: &[u8]) -> StoreScan<'_, Self> {
+    fn scan<'a>(&'a self, space: Space, from: &[u8], below: &[u8]) -> impl Iterator<Item = Scanned<Self>> + use<'a, S> {
         scan(&self.store, space, from, below)
     }
 }

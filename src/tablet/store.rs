@@ -56,8 +56,8 @@ impl From<StoreFailed> for TabletError {
 
 /// A key and its value.
 pub type KeyValue<T> = (<T as Read>::Slice, <T as Read>::Slice);
-/// Entries in key order.
-pub type StoreScan<'a, T> = Box<dyn Iterator<Item = Result<KeyValue<T>, StoreFailed>> + 'a>;
+/// What a scan hands out.
+pub type Scanned<T> = Result<KeyValue<T>, StoreFailed>;
 
 /// Reading, of the newest state or of a frozen one.
 pub trait Read {
@@ -71,7 +71,12 @@ pub trait Read {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Self::Slice>, StoreFailed>;
 
     /// Entries at or above `from` and below `below`, in key order.
-    fn scan(&self, space: Space, from: &[u8], below: &[u8]) -> StoreScan<'_, Self>;
+    fn scan<'a>(
+        &'a self,
+        space: Space,
+        from: &[u8],
+        below: &[u8],
+    ) -> impl Iterator<Item = Scanned<Self>> + use<'a, Self>;
 }
 
 /// The storage of one tablet. A clone is the same storage.

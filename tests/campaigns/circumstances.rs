@@ -22,6 +22,7 @@ pub fn of(bug: Bug) -> Circumstances {
         Bug::GateWithoutOne | Bug::SafeTimeIsLargest => (&[ReorderStreams], Some(CommonClock)),
         Bug::AbortIsCommit => (&[LostAbort], Some(CommonClock)),
         Bug::DecidedAgain | Bug::ReadIgnoresPosition | Bug::SecondTabletsWritesLost => (&[], None),
+        Bug::PageMissesWrite | Bug::PageMissesLaterVersion => (&[], None),
         Bug::SafeTimeWithoutSilent => (&[SilentServer], Some(CommonClock)),
         Bug::SafeTimeBeforeDurable => (&[CrashLeader, LogUnavailable, LateAppend], Some(CommonClock)),
         Bug::LatestBeforeDurable | Bug::AppliedBeforeDurable => {
@@ -88,6 +89,7 @@ pub fn of(bug: Bug) -> Circumstances {
         | Bug::OwnWritesUnseen
         | Bug::SnapshotMoves
         | Bug::LocalReadDoesNotWait
+        | Bug::CachedRowStays
         | Bug::LocalStoredBeforeBarrier
         | Bug::LostRecordsUnnoticed
         | Bug::LocalShownBeforeDurable

@@ -73,6 +73,16 @@ impl LocalTables {
         replicated.chain(self.own().into_iter().map(AnyTable::Local)).collect()
     }
 
+    /// The one of those that has exactly this full name.
+    #[must_use]
+    pub fn named(&self, name: &str) -> Option<AnyTable> {
+        let schemas = self.0.reader.schemas();
+        let replicated = schemas.tables().find(|versions| versions.last().is_some_and(|now| now.name == name));
+        replicated
+            .and_then(AnyTable::replicated)
+            .or_else(|| self.0.book.catalogue().get(name).cloned().map(AnyTable::Local))
+    }
+
     /// # Errors
     /// There is none of this name.
     pub fn table(&self, name: &str) -> Result<AnyTable, LocalError> {

@@ -1,6 +1,6 @@
 //! The pages of all tablets and a transaction's own writes, merged in key order.
 
-use crate::limits::SCAN_PAGE_BYTES;
+use crate::limits::{SCAN_PAGE_BYTES, SCAN_THREADS};
 use crate::local::{LocalError, TableWrites};
 use crate::record::{HybridTime, Key, PackedRow, PackedRows};
 use crate::tablet::KeyRange;
@@ -96,11 +96,17 @@ impl RowScan {
         if self.is_ordered || self.has_own || self.left.is_some() {
             return self.merged().await.map(|page| Some(page).filter(|page| !page.is_empty()));
         }
-        while let Some(cursor) = self.cursors.last_mut() {
-            if cursor.turn(true).await? {
-                return Ok(Some(std::mem::take(&mut cursor.page)));
+        while !self.cursors.is_empty() {
+            // The first few take turns, so that their tablets read side by side.
+            let busy = self.cursors.len().min(SCAN_THREADS);
+            self.cursors[..busy].rotate_left(1);
+            for cursor in &mut self.cursors[..busy] {
+                cursor.ask().await;
             }
-            self.cursors.pop();
+            if self.cursors[0].turn(true).await? {
+                return Ok(Some(std::mem::take(&mut self.cursors[0].page)));
+            }
+            self.cursors.remove(0);
         }
         Ok(None)
     }

@@ -83,6 +83,25 @@ impl AnyTable {
         }
     }
 
+    /// Hands the cells at these places, which rise, to `with`, each with its number among them.
+    #[inline]
+    pub fn pick<'a>(&self, row: &'a [u8], places: &[usize], mut with: impl FnMut(usize, Option<&'a [u8]>)) {
+        let mut cells = PackedCells::of(row);
+        if matches!(self, Self::Replicated(versions) if versions.last().is_some_and(|now| now.version != cells.schema_version))
+        {
+            let cells = self.cells(row);
+            return places
+                .iter()
+                .enumerate()
+                .for_each(|(number, place)| with(number, cells.get(*place).copied().flatten()));
+        }
+        let mut next = 0;
+        for (number, place) in places.iter().enumerate() {
+            with(number, cells.nth(place - next).flatten());
+            next = place + 1;
+        }
+    }
+
     /// As [`Self::cells`].
     #[must_use]
     pub fn values(&self, row: &[u8]) -> Values {

@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 /// Rows that a transaction reads and writes.
 const ROWS_EACH: usize = 4;
 const VALUE: [u8; 100] = [b'x'; 100];
-/// Whole scans of each side; the fastest counts.
+/// Whole scans of each side; the first and the fastest count.
 const SCANS: usize = 5;
 
 /// `untorn bench tablet`.
@@ -62,6 +62,8 @@ struct TabletPoint {
     times_store_write: f64,
     scanned_rows_per_second: f64,
     times_store_iteration: f64,
+    /// Of the first scan, which finds nothing in the cache of pages.
+    first_times_store_iteration: f64,
     /// The transaction that wrote all rows, and the slowest small one beside it.
     load_seconds: f64,
     slowest_beside_load_ms: f64,
@@ -125,22 +127,23 @@ async fn load(side: &Arc<impl Contender>, draw: KeyDraw, clients: u64, lasts: Du
     Ok(Load { seconds: begun.elapsed().as_secs_f64(), ..all })
 }
 
-async fn scan_rate(side: &Arc<impl Contender>, rows: u64) -> io::Result<f64> {
-    let mut fastest = 0.0_f64;
-    for _ in 0..SCANS {
+/// Rows a second of the first scan, and of the fastest.
+async fn scan_rates(side: &Arc<impl Contender>, rows: u64) -> io::Result<[f64; 2]> {
+    let mut rates = [0.0; SCANS];
+    for rate in &mut rates {
         let (begun, scanned) = (Instant::now(), Arc::clone(side).scan().await?);
         if scanned != rows {
             return Err(io::Error::other(format!("a scan has {scanned} rows of {rows}")));
         }
-        fastest = fastest.max(rows as f64 / begun.elapsed().as_secs_f64());
+        *rate = rows as f64 / begun.elapsed().as_secs_f64();
     }
-    Ok(fastest)
+    Ok([rates[0], rates.into_iter().fold(0.0, f64::max)])
 }
 
 /// Scans, then one client, then all.
-async fn measure(side: &Arc<impl Contender>, args: &TabletArgs, draw: KeyDraw) -> io::Result<(f64, f64, Load)> {
+async fn measure(side: &Arc<impl Contender>, args: &TabletArgs, draw: KeyDraw) -> io::Result<([f64; 2], f64, Load)> {
     let lasts = Duration::from_secs(args.seconds);
-    let (scanned, alone) = (scan_rate(side, args.rows).await?, load(side, draw, 1, lasts / 3).await?);
+    let (scanned, alone) = (scan_rates(side, args.rows).await?, load(side, draw, 1, lasts / 3).await?);
     Ok((scanned, alone.p50_ms(), load(side, draw, args.clients, lasts).await?))
 }
 
@@ -158,7 +161,7 @@ pub async fn tablet(
     if args.output.format == Format::Text {
         writeln!(
             out,
-            "tablets  keys       txn/s  × store  conflicts  p50 ms  × write  scan rows/s  × store  load s  beside ms  B open"
+            "tablets  keys       txn/s  × store  conflicts  p50 ms  × write  scan rows/s  × store  first  load s  beside ms  B open"
         )?;
     }
     let mut open_bytes = None;
@@ -170,10 +173,10 @@ pub async fn tablet(
         // Only memory that nobody has used before shows in the process' size.
         let open_transaction_bytes = *open_bytes.get_or_insert(own.open_transaction_bytes().await?);
         let (load_seconds, slowest) = own.fill(args.rows).await?;
-        let (scanned, p50, all) = measure(&own, args, draw).await?;
+        let ([first, scanned], p50, all) = measure(&own, args, draw).await?;
         own.stop().await;
         let bare = Arc::new(BareStore::filled(&point.join("bare"), tablets, args.rows)?);
-        let (store_scanned, store_p50, store) = measure(&bare, args, draw).await?;
+        let ([store_first, store_scanned], store_p50, store) = measure(&bare, args, draw).await?;
         let measured = TabletPoint {
             tablets,
             keys,
@@ -186,6 +189,7 @@ pub async fn tablet(
             times_store_write: p50 / store_p50,
             scanned_rows_per_second: scanned,
             times_store_iteration: scanned / store_scanned,
+            first_times_store_iteration: first / store_first,
             load_seconds,
             slowest_beside_load_ms: slowest.as_secs_f64() * 1e3,
             open_transaction_bytes,
@@ -200,7 +204,7 @@ fn print(point: &TabletPoint, format: Format, out: &mut impl Write) -> io::Resul
         Format::Json => writeln!(out, "{}", serde_json::to_string(point)?)?,
         Format::Text => writeln!(
             out,
-            "{:>7}  {:<7} {:>8.0} {:>8.2} {:>9.0}% {:>7.2} {:>8.2} {:>12.0} {:>8.2} {:>7.2} {:>10.0} {:>7}",
+            "{:>7}  {:<7} {:>8.0} {:>8.2} {:>9.0}% {:>7.2} {:>8.2} {:>12.0} {:>8.2} {:>6.2} {:>7.2} {:>10.0} {:>7}",
             point.tablets,
             format!("{:?}", point.keys).to_lowercase(),
             point.transactions_per_second,
@@ -210,6 +214,7 @@ fn print(point: &TabletPoint, format: Format, out: &mut impl Write) -> io::Resul
             point.times_store_write,
             point.scanned_rows_per_second,
             point.times_store_iteration,
+            point.first_times_store_iteration,
             point.load_seconds,
             point.slowest_beside_load_ms,
             point.open_transaction_bytes,

@@ -4,7 +4,7 @@ use super::machine::Status;
 use super::plan::Plan;
 use super::portal::{Portal, Progress};
 use super::rows::{Patience, Sink, Wanted};
-use super::{Client, Protocol, Reply, Session};
+use super::{Client, Demand, Protocol, Reply, Session};
 use crate::console::database::Values;
 use crate::console::error::{Result, SqlError};
 use crate::console::statement::{CopyFormat, Fetch};
@@ -31,13 +31,15 @@ impl Session {
         self.keep_portal(name, cursor).map(|()| "DECLARE CURSOR".into())
     }
 
+    /// As [`Self::run`], of a `FETCH` that has so many rows `left`.
     pub(super) async fn fetch(
         &mut self,
         fetch: &Fetch,
+        left: &mut u64,
         formats: &Formats,
-        describes: bool,
+        demand: Demand,
         client: &mut dyn Client,
-    ) -> Result<String> {
+    ) -> Result<Option<String>> {
         let mut cursor = self.take_portal(&fetch.cursor, "cursor")?;
         if let (Progress::Bound, Some(_)) = (&cursor.progress, &cursor.plan.fields) {
             self.permit(&cursor.plan)?;
@@ -47,15 +49,22 @@ impl Session {
         let (Progress::Open(rows), Some(fields)) = (&mut cursor.progress, &cursor.plan.fields) else {
             return Err(SqlError::new("55000", format!("portal \"{}\" has no rows to fetch", fetch.cursor)));
         };
+        if fetch.count == 0 && rows.is_on_a_row && !fetch.is_move {
+            return Err(
+                SqlError::new("55000", "cursor can only scan forward").with_hint("FETCH 0 asks for a row again.")
+            );
+        }
         let presenter = self.presenter(fields, formats)?;
-        if describes && !fetch.is_move {
+        if demand.with_fields && !fetch.is_move {
             client.push(Reply::Fields(fields, formats));
         }
         let (sink, tag) = if fetch.is_move { (Sink::Nowhere, "MOVE") } else { (Sink::Rows(&presenter), "FETCH") };
         let patience = fetch.timeout.map_or(Patience::ForAny, |timeout| Patience::Until(Instant::now() + timeout));
-        let sent = rows.send(Wanted { count: fetch.count, patience }, sink, &self.watch, client).await?;
+        let most = if fetch.is_move { u64::MAX } else { demand.rows };
+        let sent = rows.send(Wanted { count: most.min(*left), patience }, sink, &self.watch, client).await?;
         self.portals.insert(fetch.cursor.clone(), cursor);
-        Ok(format!("{tag} {sent}"))
+        *left = if sent == most { *left - sent } else { 0 };
+        Ok((sent < most).then(|| format!("{tag} {sent}")))
     }
 
     pub(super) async fn copy(

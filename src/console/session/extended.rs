@@ -2,7 +2,7 @@
 
 use super::machine::Status;
 use super::portal::{Portal, Progress};
-use super::{Client, Reply, Session};
+use super::{Client, Demand, Reply, Session};
 use crate::console::database::Values;
 use crate::console::engine::Field;
 use crate::console::error::{Result, SqlError};
@@ -57,14 +57,13 @@ impl Session {
         Ok(described)
     }
 
-    /// Sends at most so many rows. Without a limit the client is told the columns, too.
-    pub async fn execute(&mut self, name: &str, most: Option<u64>, client: &mut dyn Client) -> Result {
+    pub async fn execute(&mut self, name: &str, demand: Demand, client: &mut dyn Client) -> Result {
         let mut portal = self.take_portal(name, "portal")?;
         if portal.plan.statement == Statement::Empty {
             client.push(Reply::Empty);
         } else {
             self.start(true, client)?;
-            let tag = self.run(&mut portal, most, client).await?;
+            let tag = self.run(&mut portal, demand, client).await?;
             client.push(tag.as_deref().map_or(Reply::Suspended, Reply::Complete));
         }
         // A portal ends with its transaction.
@@ -81,7 +80,7 @@ impl Session {
     pub async fn run_with(&mut self, text: &str, parameters: Values, client: &mut dyn Client) -> Result {
         self.parse("", text, &[], client).await?;
         self.bind(("", ""), (parameters, Formats::default()), Formats::default(), client)?;
-        self.execute("", None, client).await
+        self.execute("", Demand::ALL, client).await
     }
 
     pub fn close_statement(&mut self, name: &str) {

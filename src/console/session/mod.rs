@@ -16,6 +16,7 @@ mod subscribe;
 pub use client::{Client, Protocol, Reply};
 pub use context::Login;
 pub use interrupt::Cancel;
+pub use run::Demand;
 
 use super::Console;
 use super::error::{Result, SqlError};
@@ -120,7 +121,7 @@ impl Session {
             self.start(count == 1, client)?;
             let plan = self.plan(statement, &[], client).await?;
             let mut portal = Portal::without_parameters(plan, Formats::default())?;
-            let tag = self.run(&mut portal, None, client).await?;
+            let tag = self.run(&mut portal, Demand::ALL, client).await?;
             // A commit that fails takes the place of the last tag.
             if index + 1 == count {
                 self.end(client).await?;

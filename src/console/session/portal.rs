@@ -23,6 +23,8 @@ pub(super) enum Progress {
     Bound,
     /// It has run, and these are what is left of its rows.
     Open(Rows),
+    /// It is a `FETCH`, and may take so many more of its cursor's rows.
+    Fetching(u64),
     /// It has run, and has no rows.
     Done,
 }

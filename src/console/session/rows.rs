@@ -21,6 +21,8 @@ pub(super) struct Rows {
     held: std::vec::IntoIter<Values>,
     is_whole: bool,
     is_endless: bool,
+    /// The last that it was asked for was a row.
+    pub is_on_a_row: bool,
     /// `None` is `SELECT` with the number of rows.
     pub tag: Option<String>,
 }
@@ -54,7 +56,14 @@ pub(super) enum Sink<'a, 'b> {
 
 impl Rows {
     fn new(batches: BoxStream<'static, Result<Batch>>, is_endless: bool, tag: Option<String>) -> Self {
-        Self { batches: batches.fuse(), held: Vec::new().into_iter(), is_whole: true, is_endless, tag }
+        Self {
+            batches: batches.fuse(),
+            held: Vec::new().into_iter(),
+            is_whole: true,
+            is_endless,
+            is_on_a_row: false,
+            tag,
+        }
     }
 
     pub fn of_a_query(rows: BoxStream<'static, Result<Vec<Values>>>, tag: Option<String>) -> Self {
@@ -99,6 +108,9 @@ impl Rows {
             if client.is_full() {
                 client.flush().await?;
             }
+        }
+        if wanted.count > 0 {
+            self.is_on_a_row = sent == wanted.count;
         }
         Ok(sent)
     }

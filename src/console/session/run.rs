@@ -13,13 +13,25 @@ use crate::console::values::{Formats, Presenter};
 use crate::console::{settings, views};
 use std::sync::Arc;
 
+/// What a client wants of a portal.
+#[derive(Clone, Copy)]
+pub struct Demand {
+    /// So many at most.
+    pub rows: u64,
+    /// The columns, too: it does not ask for them by itself.
+    pub with_fields: bool,
+}
+
+impl Demand {
+    pub const ALL: Self = Self { rows: u64::MAX, with_fields: true };
+}
+
 impl Session {
-    /// Runs a portal, or goes on with it, for at most so many rows. Without that limit the client has not asked for the columns, and is
-    /// told them. Answers the tag; `None` where the limit was reached.
+    /// Runs a portal, or goes on with it. Answers the tag; `None` where it has sent as many rows as were asked for.
     pub(super) async fn run(
         &mut self,
         portal: &mut Portal,
-        most: Option<u64>,
+        demand: Demand,
         client: &mut dyn Client,
     ) -> Result<Option<String>> {
         let plan = Arc::clone(&portal.plan);
@@ -27,19 +39,22 @@ impl Session {
         if matches!(portal.progress, Progress::Bound) {
             client.push(Reply::Starting { has_rows: fields.is_some(), is_streaming: plan.kind == Kind::Subscribe });
             portal.progress = Progress::Done;
-            if let Some(tag) = self.begin_to_run(portal, most.is_none(), client).await? {
+            if let Some(tag) = self.begin_to_run(portal, client).await? {
                 return Ok(Some(tag));
             }
+        }
+        if let (Statement::Fetch(fetch), Progress::Fetching(left)) = (&plan.statement, &mut portal.progress) {
+            return self.fetch(fetch, left, &portal.formats, demand, client).await;
         }
         let Progress::Open(rows) = &mut portal.progress else {
             return Err(SqlError::new("55000", "this portal has run, and cannot be run again"));
         };
         let presenter = self.presenter(fields.as_deref().unwrap_or_default(), &portal.formats)?;
-        if let (Some(fields), None) = (&fields, most) {
+        if let (Some(fields), true) = (&fields, demand.with_fields) {
             client.push(Reply::Fields(fields, &portal.formats));
         }
         let sink = if fields.is_some() { Sink::Rows(&presenter) } else { Sink::Nowhere };
-        let count = most.filter(|_| fields.is_some()).unwrap_or(u64::MAX);
+        let count = if fields.is_some() { demand.rows } else { u64::MAX };
         let sent = rows.send(Wanted { count, ..Wanted::ALL }, sink, &self.watch, client).await?;
         let tag = (sent < count).then(|| rows.tag.clone().unwrap_or_else(|| format!("SELECT {sent}")));
         if fields.is_none() {
@@ -54,12 +69,7 @@ impl Session {
     }
 
     /// Answers the tag of a statement that is over. Else the portal is open.
-    async fn begin_to_run(
-        &mut self,
-        portal: &mut Portal,
-        describes: bool,
-        client: &mut dyn Client,
-    ) -> Result<Option<String>> {
+    async fn begin_to_run(&mut self, portal: &mut Portal, client: &mut dyn Client) -> Result<Option<String>> {
         let plan = Arc::clone(&portal.plan);
         if let Some(tag) = self.control_transaction(&plan.statement, client).await? {
             return Ok(Some(tag.into()));
@@ -79,7 +89,10 @@ impl Session {
             (Statement::Copy { format, .. }, Subject::Inner(inner)) => {
                 self.copy(format, inner, &portal.parameters, client).await?
             }
-            (Statement::Fetch(fetch), _) => self.fetch(fetch, &portal.formats, describes, client).await?,
+            (Statement::Fetch(fetch), _) => {
+                portal.progress = Progress::Fetching(fetch.count);
+                return Ok(None);
+            }
             _ => match self.housekeep(&plan, client)? {
                 Some(tag) => tag.into(),
                 None => {

@@ -28,9 +28,7 @@ pub fn table(context: &dyn Context, wanted: &TableName) -> Result<Arc<Table>> {
                 .collect()
         }
     };
-    let tables = database.tables()?;
-    let find = |schema: &String| tables.iter().find(|table| table.schema == *schema && table.name == wanted.name);
-    schemas.iter().find_map(find).cloned().ok_or_else(|| {
+    schemas.iter().find_map(|schema| database.table(schema, &wanted.name)).ok_or_else(|| {
         let schema = wanted.schema.as_ref().map(|schema| format!("{schema}.")).unwrap_or_default();
         SqlError::new("42P01", format!("relation \"{schema}{}\" does not exist", wanted.name))
             .with_hint("SHOW TABLES lists what there is.")

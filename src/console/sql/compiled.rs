@@ -5,7 +5,7 @@ use super::catalog::{self, Origin};
 use super::expr::{Column, Expr, Ids, Op};
 use super::optimise::optimise;
 use super::plan::{Node, Plan, Scan};
-use super::syntax::{Definition, Name, Statement, Term, parse_statement};
+use super::syntax::{Definition, Name, Parsed, Term, parse_statement};
 use super::types::zone::Zone;
 use super::types::{TEXT, Type, UNKNOWN};
 use super::{SqlEngine, if_small};
@@ -55,9 +55,9 @@ impl SqlEngine {
 fn compile(text: &str, parameters: Vec<Type>, context: &dyn Context, depth_max: usize) -> Result<Outcome> {
     let mut binder = Binder::new(text, context, parameters, depth_max);
     let (mut bound, change, as_of) = match parse_statement(text, depth_max)? {
-        Statement::Definition(definition) => return Ok(Outcome::Definition(definition)),
-        Statement::Query { query, as_of } => (binder.query(&query)?, None, as_of),
-        Statement::Write(write) => binder.write(&write).map(|(bound, change)| (bound, Some(change), None))?,
+        Parsed::Definition(definition) => return Ok(Outcome::Definition(definition)),
+        Parsed::Query { query, as_of } => (binder.query(&query)?, None, as_of),
+        Parsed::Write(write) => binder.write(&write).map(|(bound, change)| (bound, Some(change), None))?,
     };
     let fields = bound.outputs.iter_mut().map(|output| describe(&mut binder, output)).collect::<Result<Vec<_>>>()?;
     let as_of = as_of.map(|term| as_text(&mut binder, &term)).transpose()?;

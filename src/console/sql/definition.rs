@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 type Notices = Vec<(&'static str, String)>;
 
-pub struct Statement {
+pub struct PreparedDefinition {
     engine: SqlEngine,
     written: Definition,
     description: Description,
@@ -27,7 +27,7 @@ fn tag(written: &Definition) -> &'static str {
     if matches!(written, Definition::Create { .. }) { "CREATE TABLE" } else { "DROP TABLE" }
 }
 
-impl Statement {
+impl PreparedDefinition {
     pub fn new(engine: SqlEngine, written: Definition) -> Self {
         let description = Description { access: Access::Single(tag(&written)), parameters: Vec::new(), fields: None };
         Self { engine, written, description }
@@ -35,7 +35,7 @@ impl Statement {
 }
 
 #[async_trait]
-impl Prepared for Statement {
+impl Prepared for PreparedDefinition {
     fn description(&self) -> &Description {
         &self.description
     }

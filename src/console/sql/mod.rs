@@ -65,9 +65,11 @@ impl Engine for SqlEngine {
     ) -> Result<Arc<dyn Prepared>> {
         Ok(match self.compile(statement, parameters, context).await? {
             compiled::Outcome::Planned(compiled) => {
-                Arc::new(prepared::Statement::new(self.clone(), statement, compiled))
+                Arc::new(prepared::PreparedQuery::new(self.clone(), statement, compiled))
             }
-            compiled::Outcome::Definition(written) => Arc::new(definition::Statement::new(self.clone(), written)),
+            compiled::Outcome::Definition(written) => {
+                Arc::new(definition::PreparedDefinition::new(self.clone(), written))
+            }
         })
     }
 }

@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
-pub struct Statement {
+pub struct PreparedQuery {
     engine: SqlEngine,
     text: String,
     description: Description,
@@ -57,7 +57,7 @@ fn values_of(texts: &[Option<Bytes>], compiled: &Compiled) -> Result<Vec<Value>>
     types.iter().zip(texts).map(value).collect()
 }
 
-impl Statement {
+impl PreparedQuery {
     pub fn new(engine: SqlEngine, text: &str, compiled: Arc<Compiled>) -> Self {
         Self {
             engine,
@@ -85,7 +85,7 @@ impl Statement {
 }
 
 #[async_trait]
-impl Prepared for Statement {
+impl Prepared for PreparedQuery {
     fn description(&self) -> &Description {
         &self.description
     }

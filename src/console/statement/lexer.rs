@@ -1,6 +1,10 @@
-//! SQL's tokens, as far as it takes to find where statements end and to read the session's own.
+//! SQL's tokens.
 
 use crate::console::error::{Result, SqlError};
+use std::ops::RangeInclusive;
+
+/// Characters of an operator, as in PostgreSQL.
+const OPERATOR_MAX: usize = 63;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Class {
@@ -11,7 +15,10 @@ pub enum Class {
     /// A string in any of its spellings.
     Text,
     Number,
-    /// Any other character.
+    /// `$1`.
+    Parameter,
+    Operator,
+    /// `::`, or any other character.
     Sign,
 }
 
@@ -27,14 +34,14 @@ pub struct Token<'a> {
 impl Token<'_> {
     /// Whether it is this keyword or sign.
     pub fn is(&self, word: &str) -> bool {
-        matches!(self.class, Class::Word | Class::Sign) && self.raw.eq_ignore_ascii_case(word)
+        matches!(self.class, Class::Word | Class::Operator | Class::Sign) && self.raw.eq_ignore_ascii_case(word)
     }
 
     pub const fn end(&self) -> usize {
         self.at + self.raw.len()
     }
 
-    /// What it stands for; `None` for a string with an escape by number.
+    /// What it stands for; `None` for a string whose escapes make no text.
     pub fn value(&self) -> Option<String> {
         let within = |edge: usize| &self.raw[edge..self.raw.len() - edge];
         match (self.class, self.raw.as_bytes().first()) {
@@ -43,29 +50,45 @@ impl Token<'_> {
             (Class::Text, Some(b'\'')) => Some(within(1).replace("''", "'")),
             (Class::Text, Some(b'$')) => Some(within(dollar_tag(self.raw)?.len()).to_owned()),
             (Class::Text, _) => unescaped(&self.raw[2..self.raw.len() - 1]),
-            (Class::Number | Class::Sign, _) => Some(self.raw.to_owned()),
+            (Class::Parameter, _) => Some(self.raw[1..].to_owned()),
+            (Class::Operator, _) if self.raw == "!=" => Some("<>".into()),
+            (Class::Number | Class::Operator | Class::Sign, _) => Some(self.raw.to_owned()),
         }
     }
 }
 
 fn unescaped(text: &str) -> Option<String> {
-    let (mut letters, mut value) = (text.chars(), String::new());
-    while let Some(letter) = letters.next() {
-        value.push(match letter {
-            '\'' => letters.next()?,
-            '\\' => match letters.next()? {
-                'b' => '\x08',
-                'f' => '\x0c',
-                'n' => '\n',
-                'r' => '\r',
-                't' => '\t',
-                '0'..='7' | 'x' | 'u' | 'U' => return None,
-                other => other,
+    let (mut rest, mut value) = (text.as_bytes(), Vec::new());
+    while let Some(byte) = rest.split_off_first() {
+        match (byte, rest) {
+            (b'\\', [b'0'..=b'7', ..]) => value.push(digits(&mut rest, 8, 1..=3)? as u8),
+            (b'\\' | b'\'', _) => match *rest.split_off_first()? {
+                b'x' => value.push(digits(&mut rest, 16, 1..=2).map_or(b'x', |byte| byte as u8)),
+                size @ (b'u' | b'U') => {
+                    let letter = digits(&mut rest, 16, if size == b'u' { 4..=4 } else { 8..=8 })?;
+                    value.extend(char::from_u32(letter)?.encode_utf8(&mut [0; 4]).bytes());
+                }
+                b'b' => value.push(0x08),
+                b'f' => value.push(0x0c),
+                b'n' => value.push(b'\n'),
+                b'r' => value.push(b'\r'),
+                b't' => value.push(b'\t'),
+                other => value.push(other),
             },
-            other => other,
-        });
+            _ => value.push(*byte),
+        }
     }
-    Some(value)
+    String::from_utf8(value).ok().filter(|value| !value.contains('\0'))
+}
+
+fn digits(rest: &mut &[u8], radix: u32, count: RangeInclusive<usize>) -> Option<u32> {
+    let digits = rest.iter().take(*count.end()).map_while(|digit| char::from(*digit).to_digit(radix));
+    let (length, number) = digits.fold((0, 0), |(length, number), digit| (length + 1, number * radix + digit));
+    rest.split_off(..length).filter(|_| count.contains(&length)).map(|_| number)
+}
+
+pub fn syntax_error(text: &str, at: usize, message: impl Into<String>) -> SqlError {
+    SqlError { position: Some(text[..at].chars().count() + 1), ..SqlError::new("42601", message) }
 }
 
 pub struct Lexer<'a> {
@@ -78,10 +101,9 @@ impl<'a> Lexer<'a> {
         Self { text, at: 0 }
     }
 
-    fn unterminated(&mut self, what: &str) -> SqlError {
-        let position = self.text[..self.at].chars().count() + 1;
-        self.at = self.text.len();
-        SqlError { position: Some(position), ..SqlError::new("42601", format!("unterminated {what}")) }
+    /// No token follows it.
+    fn error(&mut self, message: &str) -> SqlError {
+        syntax_error(self.text, std::mem::replace(&mut self.at, self.text.len()), message)
     }
 
     fn skip_blanks(&mut self) -> Result {
@@ -90,7 +112,7 @@ impl<'a> Lexer<'a> {
             self.at += match rest {
                 [blank, ..] if blank.is_ascii_whitespace() => 1,
                 [b'-', b'-', ..] => memchr::memchr2(b'\n', b'\r', rest).unwrap_or(rest.len()),
-                [b'/', b'*', ..] => comment(rest).ok_or_else(|| self.unterminated("/* comment"))?,
+                [b'/', b'*', ..] => comment(rest).ok_or_else(|| self.error("unterminated /* comment"))?,
                 _ => return Ok(()),
             };
         }
@@ -106,15 +128,24 @@ impl<'a> Lexer<'a> {
             [b'\'', ..] => (Class::Text, quoted(bytes, false)),
             [b'e' | b'E', b'\'', ..] => (Class::Text, quoted(&bytes[1..], true).map(|length| length + 1)),
             [b'"', ..] => (Class::Quoted, quoted(bytes, false)),
-            [b'0'..=b'9', ..] | [b'.', b'0'..=b'9', ..] => (Class::Number, run(|b| b.is_ascii_digit() || b == b'.')),
+            [b'0'..=b'9', ..] | [b'.', b'0'..=b'9', ..] => (Class::Number, number(bytes)),
+            [b'$', b'0'..=b'9', ..] => (Class::Parameter, Some(1 + digit_run(&bytes[1..]))),
+            [b':', b':', ..] => (Class::Sign, Some(2)),
+            [first, ..] if is_operator(*first) => (Class::Operator, operator(bytes)),
             [first, ..] if is_letter(*first) => (Class::Word, run(|b| is_letter(b) || b.is_ascii_digit() || b == b'$')),
             _ => match dollar_tag(rest) {
                 Some(tag) => (Class::Text, rest[tag.len()..].find(tag).map(|body| body + 2 * tag.len())),
                 None => (Class::Sign, Some(1)),
             },
         };
-        let what = if class == Class::Quoted { "quoted identifier" } else { "quoted string" };
-        let length = length.ok_or_else(|| self.unterminated(what))?;
+        let length = length.ok_or_else(|| {
+            self.error(match class {
+                Class::Number => "trailing junk after numeric literal",
+                Class::Operator => "operator too long",
+                Class::Quoted => "unterminated quoted identifier",
+                _ => "unterminated quoted string",
+            })
+        })?;
         let token = Token { class, raw: &rest[..length], at: self.at };
         self.at += length;
         Ok(Some(token))
@@ -131,6 +162,45 @@ impl<'a> Iterator for Lexer<'a> {
 
 const fn is_letter(byte: u8) -> bool {
     byte.is_ascii_alphabetic() || byte == b'_' || !byte.is_ascii()
+}
+
+fn is_operator(byte: u8) -> bool {
+    b"+-*/<>=~!@#%^&|`?".contains(&byte)
+}
+
+fn digit_run(bytes: &[u8]) -> usize {
+    bytes.iter().take_while(|byte| byte.is_ascii_digit()).count()
+}
+
+/// The length of a number, unless a word follows it at once.
+fn number(bytes: &[u8]) -> Option<usize> {
+    let mut length = digit_run(bytes);
+    if bytes.get(length) == Some(&b'.') {
+        length += 1 + digit_run(&bytes[length + 1..]);
+    }
+    match bytes[length..] {
+        [b'e' | b'E', b'0'..=b'9', ..] | [b'e' | b'E', b'+' | b'-', b'0'..=b'9', ..] => {
+            length += 2 + digit_run(&bytes[length + 2..]);
+        }
+        _ => {}
+    }
+    bytes.get(length).is_none_or(|next| !is_letter(*next)).then_some(length)
+}
+
+/// The length of an operator.
+fn operator(bytes: &[u8]) -> Option<usize> {
+    let goes_on = |at: &usize| is_operator(bytes[*at]) && !matches!(bytes[*at..], [b'-', b'-', ..] | [b'/', b'*', ..]);
+    let mut length = (0..bytes.len().min(OPERATOR_MAX + 1)).take_while(goes_on).count();
+    if length > OPERATOR_MAX {
+        return None;
+    }
+    // `a=-1` is `a = -1`.
+    if !bytes[..length].iter().any(|byte| b"~!@#%^&|`?".contains(byte)) {
+        while length > 1 && b"+-".contains(&bytes[length - 1]) {
+            length -= 1;
+        }
+    }
+    Some(length)
 }
 
 /// The length of what begins with a quote, up to its partner.

@@ -1,10 +1,10 @@
 //! The binary forms of PostgreSQL's protocol, to and from the text forms.
 
-use super::array::Array;
 use super::types::{self, Type};
-use super::{numeric, time, utf8};
+use super::{array, numeric, time, utf8};
 use crate::admin::status::Position;
 use crate::console::error::{Result, SqlError};
+use crate::pg_text::{float, scalar};
 use std::net::IpAddr;
 
 /// From the text form, and back to it. `None` is a value that the type does not have.
@@ -29,8 +29,8 @@ fn form(of: &Type) -> Option<Form> {
         Type::INT4 => number!(i32, |number: i32| number.to_string()),
         Type::INT8 => number!(i64, |number: i64| number.to_string()),
         Type::OID | Type::XID => number!(u32, |number: u32| number.to_string()),
-        Type::FLOAT4 => number!(f32, float),
-        Type::FLOAT8 => number!(f64, float),
+        Type::FLOAT4 => number!(f32, |number: f32| float::print(number.into(), true)),
+        Type::FLOAT8 => number!(f64, |number| float::print(number, false)),
         Type::NUMERIC => (numeric::to_binary, numeric::to_text),
         Type::TEXT
         | Type::VARCHAR
@@ -45,8 +45,10 @@ fn form(of: &Type) -> Option<Form> {
             |bytes| plain(bytes.strip_suffix(&[0]).unwrap_or(bytes)),
         ),
         Type::JSONB => (|text| Some([&[1], text.as_bytes()].concat()), |bytes| plain(bytes.strip_prefix(&[1])?)),
-        Type::BYTEA => (|text| from_hex(text.strip_prefix("\\x")?), |bytes| Some(format!("\\x{}", hex(bytes)))),
-        Type::UUID => (|text| from_hex(&text.replace('-', "")).filter(|bytes| bytes.len() == 16), uuid),
+        Type::BYTEA => (|text| scalar::bytea(text).ok(), |bytes| Some(scalar::print_bytea(bytes))),
+        Type::UUID => {
+            (|text| Some(scalar::uuid(text).ok()?.into()), |bytes| bytes.try_into().ok().map(scalar::print_uuid))
+        }
         Type::DATE => (time::date_to_binary, time::date_to_text),
         Type::TIME => (time::time_to_binary, time::time_to_text),
         Type::TIMETZ => (time::timetz_to_binary, time::timetz_to_text),
@@ -77,7 +79,7 @@ pub fn with_form(oid: u32) -> Result<Type> {
 /// The text is not of this type.
 pub fn from_text(of: &Type, text: &str) -> Result<Vec<u8>> {
     let bytes = match types::element(of) {
-        Some(element) => form(element).and_then(|(write, _)| Array::from_text(text)?.to_binary(element.oid(), write)),
+        Some(element) => form(element).and_then(|(write, _)| array::to_binary(text, element.oid(), write)),
         None => form(of).and_then(|(write, _)| write(text)),
     };
     bytes.ok_or_else(|| SqlError::new("22P02", format!("a value is not of its column's type, {}", of.name())))
@@ -87,9 +89,7 @@ pub fn from_text(of: &Type, text: &str) -> Result<Vec<u8>> {
 /// The bytes are not of this type.
 pub fn to_text(of: &Type, bytes: &[u8]) -> Result<String> {
     let text = match types::element(of) {
-        Some(element) => {
-            form(element).and_then(|(_, read)| Some(Array::from_binary(bytes, element.oid(), read)?.to_text()))
-        }
+        Some(element) => form(element).and_then(|(_, read)| array::to_text(bytes, element.oid(), read)),
         None => form(of).and_then(|(_, read)| read(bytes)),
     };
     text.ok_or_else(|| SqlError::new("22P03", format!("incorrect binary data format for type {}", of.name())))
@@ -97,24 +97,6 @@ pub fn to_text(of: &Type, bytes: &[u8]) -> Result<String> {
 
 fn plain(bytes: &[u8]) -> Option<String> {
     utf8(bytes).ok().map(str::to_owned)
-}
-
-fn float(number: impl std::fmt::Debug) -> String {
-    format!("{number:?}").trim_end_matches(".0").replace("inf", "Infinity")
-}
-
-pub fn hex(bytes: &[u8]) -> String {
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
-}
-
-fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let digit = |byte: &u8| char::from(*byte).to_digit(16);
-    text.as_bytes().chunks(2).map(|pair| Some((digit(pair.first()?)? << 4 | digit(pair.get(1)?)?) as u8)).collect()
-}
-
-fn uuid(bytes: &[u8]) -> Option<String> {
-    (bytes.len() == 16).then(|| [0..4, 4..6, 6..8, 8..10, 10..16].map(|part| hex(&bytes[part])).join("-"))
 }
 
 fn lsn(text: &str) -> Option<Vec<u8>> {

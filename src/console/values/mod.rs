@@ -15,6 +15,7 @@ pub use zone::Zone;
 use super::database::Values;
 use super::engine::Field;
 use super::error::{Result, SqlError};
+use crate::pg_text::array::TextArray;
 use bytes::Bytes;
 use types::Type;
 
@@ -58,11 +59,11 @@ impl Style {
             Type::FLOAT8 => rounded(text.parse().ok()?, 15 + self.extra_float_digits),
             _ => {
                 let element = types::element(of)?;
-                let mut array = array::Array::from_text(text)?;
+                let mut array = TextArray::read(text, usize::MAX).ok()?;
                 for value in array.elements.iter_mut().flatten() {
                     *value = self.apply(element, value).unwrap_or_else(|| value.clone());
                 }
-                Some(array.to_text())
+                Some(array.print())
             }
         }
     }

@@ -1,6 +1,6 @@
 //! A session's time zone.
 
-use super::time::offset_text;
+use crate::pg_text::calendar::{SECOND, print_offset};
 use crate::postgres::timestamp::{self, DAYS_TO_2000, civil_of, days};
 use chrono::{DateTime, Offset, TimeZone};
 use chrono_tz::{TZ_VARIANTS, Tz};
@@ -38,7 +38,8 @@ impl Zone {
         }
         if let Ok(hours) = text.parse::<f64>() {
             let east = Some(hours * 3600.0).filter(|east| east.abs() < FARTHEST as f64)? as i32;
-            return Some((Self::Fixed(east), format!("<{}>{}", offset_text(east), offset_text(-east))));
+            let micros = i64::from(east) * SECOND;
+            return Some((Self::Fixed(east), format!("<{}>{}", print_offset(micros), print_offset(-micros))));
         }
         // POSIX's way, `GMT-02:00` or `<+02>-02`, counts to the west.
         let offset = match text.strip_prefix('<') {

@@ -76,7 +76,7 @@ pub async fn tablets(daemon: &Daemon) -> Result<Vec<Values>> {
 pub const TABLES: Columns = &[("schema", Type::TEXT), ("name", Type::TEXT), ("is_local", Type::BOOL)];
 
 pub fn tables(daemon: &Daemon) -> Result<Vec<Values>> {
-    let mut tables = daemon.database()?.tables()?;
+    let mut tables = daemon.database()?.tables();
     tables.sort_by(|one, other| (&one.schema, &one.name).cmp(&(&other.schema, &other.name)));
     Ok(tables.iter().map(|table| vec![cell(&table.schema), cell(&table.name), flag(table.is_local)]).collect())
 }

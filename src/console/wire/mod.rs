@@ -7,7 +7,7 @@ mod startup;
 
 use super::Console;
 use super::error::{Result, SqlError};
-use super::session::{Client, Session};
+use super::session::{Client, Demand, Session};
 use super::values::Formats;
 use crate::access::Peer;
 use crate::limits::{CONSOLE_LOGIN, CONSOLE_MESSAGE_BYTES_MAX, CONSOLE_ORPHAN};
@@ -133,8 +133,8 @@ impl Conversation {
                 self::describe(session, describe.target_type, named(&describe.name), output)?
             }
             Message::Execute(execute) => {
-                let most = u64::try_from(execute.max_rows).ok().filter(|most| *most > 0).unwrap_or(u64::MAX);
-                session.execute(named(&execute.name), Some(most), output).await?;
+                let rows = u64::try_from(execute.max_rows).ok().filter(|rows| *rows > 0).unwrap_or(u64::MAX);
+                session.execute(named(&execute.name), Demand { rows, with_fields: false }, output).await?;
             }
             Message::Close(close) => {
                 match close.target_type {

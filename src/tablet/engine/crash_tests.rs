@@ -12,7 +12,7 @@ use crate::record::{
 use crate::tablet::change_log::{ChangeLog, ChangeLogError, ReadChanges};
 use crate::tablet::keys::KeyKind;
 use crate::tablet::memory::{MemoryStore, MemoryView};
-use crate::tablet::store::{Read, Space, Store, StoreBatch, StoreFailed, StoreScan};
+use crate::tablet::store::{Read, Scanned, Space, Store, StoreBatch, StoreFailed};
 use crate::tablet::{
     Adopt, ApplyBatch, BranchWrites, ChunkBatch, CopyBatch, Decided, ProvisionalBatch, ReadPoint, ReadRequest,
     TabletError, TabletLeader, VersionedRow, Work,
@@ -36,7 +36,7 @@ impl Read for Recorder {
         self.store.get(space, key)
     }
 
-    fn scan(&self, space: Space, from: &[u8], below: &[u8]) -> StoreScan<'_, Self> {
+    fn scan<'a>(&'a self, space: Space, from: &[u8], below: &[u8]) -> impl Iterator<Item = Scanned<Self>> + use<'a> {
         let entries: Vec<_> = self.store.scan(space, from, below).collect();
         Box::new(entries.into_iter())
     }
@@ -63,8 +63,14 @@ impl Store for Recorder {
     }
 }
 
-const OPTIONS: TabletOptions =
-    TabletOptions { keep_age: None, keep_versions: 1, wal: true, wal_bytes: TABLET_WAL_BYTES, history: None };
+const OPTIONS: TabletOptions = TabletOptions {
+    keep_age: None,
+    keep_versions: 1,
+    wal: true,
+    wal_bytes: TABLET_WAL_BYTES,
+    history: None,
+    read_cache: 1 << 20,
+};
 pub(super) const S1: SourceTabletId = SourceTabletId(1);
 const S2: SourceTabletId = SourceTabletId(2);
 pub(super) const TABLE: TableId = TableId(1);

@@ -32,10 +32,10 @@ impl<S: Store> Engine<S> {
 
     /// Waits until the tablet has heard the log up to here.
     pub(super) async fn hear(&self, wanted: LogPosition) -> Result {
-        let mut heard = self.shared.heard.subscribe();
-        if *heard.borrow() >= wanted || planted(Bug::ReadDoesNotWait) {
+        if *self.shared.heard.borrow() >= wanted || planted(Bug::ReadDoesNotWait) {
             return Ok(());
         }
+        let mut heard = self.shared.heard.subscribe();
         let wait = tokio::time::timeout(Duration::from_millis(READ_WAIT_MS), heard.wait_for(|heard| *heard >= wanted));
         wait.await.map(drop).map_err(|_| {
             let heard = *self.shared.heard.borrow();
@@ -45,15 +45,15 @@ impl<S: Store> Engine<S> {
         })
     }
 
-    /// Reads beside the worker, once the tablet has heard the log up to here.
-    pub(super) async fn read_at<T: Send + 'static>(
+    /// Reads beside the worker.
+    pub(super) async fn read_beside<T: Send + 'static>(
         &self,
-        position: LogPosition,
+        is_scan: bool,
         read: impl FnOnce(&Shared<S>) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        self.hear(position).await?;
         let shared = Arc::clone(&self.shared);
-        self.queue.read(move || read(&shared)).await
+        let read = move || read(&shared);
+        if is_scan { self.queue.scan(self.tablet, read).await } else { self.queue.read(read).await }
     }
 
     pub(super) async fn call<T: Send + 'static>(

@@ -40,7 +40,7 @@ pub use worker::Worker;
 use super::change_log::ChangeLog;
 use super::store::Store;
 use super::{
-    Announced, Applied, ApplyBatch, ChunkBatch, CopyBatch, DropChunks, FillRequest, LocalRead, LogBinding,
+    Announced, Applied, ApplyBatch, ChunkBatch, CopyBatch, DropChunks, FillRequest, LocalRead, LocalRows, LogBinding,
     ProvisionalBatch, ReadPage, ReadRequest, Result, Stored, StreamMark, TabletLeader, TabletStats, TrimStep, Trimmed,
 };
 use crate::planted::{Bug, planted};
@@ -60,6 +60,7 @@ use worker::{AnswerWhen, Queue};
 pub fn start<S: Store>(stores: Vec<(String, S)>, options: TabletOptions) -> Result<(Vec<Engine<S>>, Vec<Worker>)> {
     let mut states = Vec::with_capacity(stores.len());
     let mut name = String::from("tablet");
+    let options = TabletOptions { read_cache: options.read_cache / stores.len().max(1) as u64, ..options };
     for (tablet, store) in stores {
         states.push(TabletState::open(store, options)?);
         name = tablet;
@@ -113,11 +114,13 @@ impl<S: Store> TabletLeader for Engine<S> {
     }
 
     async fn read(&self, request: ReadRequest) -> Result<ReadPage> {
-        self.read_at(request.at.position, move |shared| read::page(shared, &request, None)).await
+        self.hear(request.at.position).await?;
+        self.read_beside(request.key.is_none(), move |shared| read::page(shared, &request, None)).await
     }
 
     async fn read_packed(&self, request: ReadRequest) -> Result<PackedRows> {
-        self.read_at(request.at.position, move |shared| read::packed(shared, &request)).await
+        self.hear(request.at.position).await?;
+        self.read_beside(request.key.is_none(), move |shared| read::packed(shared, &request)).await
     }
 
     async fn store_local(&self, batch: LocalBatch) -> Result {
@@ -128,7 +131,12 @@ impl<S: Store> TabletLeader for Engine<S> {
 
     async fn read_local(&self, request: LocalRead) -> Result<PackedRows> {
         let position = if planted(Bug::LocalReadDoesNotWait) { LogPosition(0) } else { request.at.position };
-        self.read_at(position, move |shared| local_read::read(shared, &request)).await
+        self.hear(position).await?;
+        if let Some(page) = local_read::cached(&self.shared, &request) {
+            return self.queue.check().map(|()| page);
+        }
+        let is_scan = matches!(request.rows, LocalRows::Range { .. });
+        self.read_beside(is_scan, move |shared| local_read::read(shared, &request)).await
     }
 
     async fn trim_local(&self, step: TrimStep) -> Result<(Trimmed, Option<Bytes>)> {

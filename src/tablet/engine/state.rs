@@ -13,21 +13,26 @@ use super::parts::load::CopyLoader;
 use super::parts::local_collect::LocalCollection;
 use super::parts::lookup::Lookup;
 use super::parts::removals::Removals;
+use super::parts::row_cache::RowCache;
 use super::parts::schemas::Schemas;
 use super::parts::shared::Shared;
 use super::parts::step::Step;
 use super::parts::wal::OwnWal;
+use super::parts::watched::Watched;
 use super::parts::writers::Writers;
 use crate::coordinator::Applied;
-use crate::limits::{HISTORY_KEPT, TABLET_WAL_BYTES};
+use crate::limits::{HISTORY_KEPT, READ_CACHE_BYTES, TABLET_WAL_BYTES};
 use crate::planted::{Bug, planted};
 use crate::record::{Epoch, HybridTime, LogPosition, ReplicaTabletId, SourceTabletId};
 use crate::tablet::format::{AppliedThrough, Mark, decode, encode};
 use crate::tablet::keys::{self, KeyKind};
-use crate::tablet::store::{Space, Store};
+use crate::tablet::store::{Read, Space, Store};
 use crate::tablet::{Announced, Result, StreamMark, TabletStats};
 use std::sync::Arc;
 use std::time::Duration;
+
+/// One in so many bytes of [`TabletOptions::read_cache`] is for single rows, the others are for pages.
+const ROW_CACHE_PART: usize = 3;
 
 /// How a tablet keeps what it keeps.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -43,17 +48,26 @@ pub struct TabletOptions {
     pub wal_bytes: u64,
     /// What that WAL's history is called from this start on: a number that no start had before.
     pub history: Option<u64>,
+    /// Bytes of rows that the tablets of one storage keep in memory for readers.
+    pub read_cache: u64,
 }
 
 impl Default for TabletOptions {
     fn default() -> Self {
-        Self { keep_age: Some(HISTORY_KEPT), keep_versions: 1, wal: false, wal_bytes: TABLET_WAL_BYTES, history: None }
+        Self {
+            keep_age: Some(HISTORY_KEPT),
+            keep_versions: 1,
+            wal: false,
+            wal_bytes: TABLET_WAL_BYTES,
+            history: None,
+            read_cache: READ_CACHE_BYTES,
+        }
     }
 }
 
 /// One tablet, as its worker holds it.
 pub(super) struct TabletState<S> {
-    pub(super) store: S,
+    pub(super) store: Watched<S>,
     pub(super) shared: Arc<Shared<S>>,
     pub(super) options: TabletOptions,
     pub(super) fencing: Fencing,
@@ -84,6 +98,9 @@ impl<S: Store> TabletState<S> {
         // What was written but not synced by a process that was killed is still there to be read; it must be durable
         // before anything is answered from it.
         store.sync()?;
+        let cache_bytes = usize::try_from(options.read_cache).unwrap_or(usize::MAX);
+        let rows_bytes = cache_bytes / ROW_CACHE_PART;
+        let (store, rows) = (Watched::new(store, cache_bytes - rows_bytes), RowCache::new(rows_bytes));
         let one = |kind: KeyKind| store.get(kind.space(), &kind.only());
         let heard: AppliedThrough =
             one(KeyKind::Applied)?.map(|v| decode("the applied position", v.as_ref())).transpose()?.unwrap_or_default();
@@ -93,7 +110,7 @@ impl<S: Store> TabletState<S> {
         let (branches, runs) = Branches::recover(&store, &mut chunks)?;
         let wal = OwnWal::recover(&store, heard.safe_time)?;
         let histories = Histories::begin(&store, options.history, wal.last())?;
-        let shared = Arc::new(Shared::recover(&store, heard.position, wal.ends(), histories, runs)?);
+        let shared = Arc::new(Shared::recover(&store, rows, heard.position, wal.ends(), histories, runs)?);
         if let Some(tablet) = fencing.tablet() {
             let _ = shared.number.set(tablet);
         }
@@ -136,7 +153,7 @@ impl<S: Store> TabletState<S> {
 
     /// Writes a step, then makes it true in memory.
     pub(super) fn finish(&mut self, step: &mut Step) -> Result {
-        let Step { mut batch, finished, truncations, switches, wal_end, local_applied, part_of, .. } =
+        let Step { mut batch, finished, truncations, switches, wal_end, local_applied, local_rows, part_of, .. } =
             std::mem::take(step);
         if let Some(time) = local_applied {
             batch.put(Space::Undecided, KeyKind::LocalApplied.only(), encode(&time)?);
@@ -149,6 +166,9 @@ impl<S: Store> TabletState<S> {
         let left = self.shared.runs().leave(&finished, &mut batch)?;
         self.store.write(batch)?;
         self.shared.runs().shrink(left, &finished);
+        if !local_rows.is_empty() {
+            self.shared.rows.lock().written(local_rows);
+        }
         if let Some(end) = wal_end {
             self.wal.written(end);
         }

@@ -2,11 +2,11 @@
 //!
 //! One worker owns the state of all tablets that share one storage and takes calls in the order in which they come. It
 //! takes every call that waits, then makes one durability barrier for all of them, then answers: group commit, across
-//! streams and tablets. Another worker reads, from frozen views, so that a large scan holds up no write. A third tidies the
-//! storage up, which may take seconds.
+//! streams and tablets. Other workers read, from frozen views, so that readers hold up no write: one looks keys up, and a few scan
+//! tablets side by side. The last one tidies the storage up, which may take seconds.
 
 use super::state::TabletState;
-use crate::limits::{TABLET_GROUP, TABLET_QUEUE};
+use crate::limits::{SCAN_THREADS, TABLET_GROUP, TABLET_QUEUE};
 use crate::planted::{Bug, planted};
 use crate::tablet::TabletError;
 use crate::tablet::store::Store;
@@ -116,6 +116,7 @@ impl Drop for Panics {
 pub(super) struct Queue<S> {
     jobs: mpsc::Sender<(usize, Job<S>)>,
     reads: mpsc::Sender<SideJob>,
+    scans: Arc<[mpsc::Sender<SideJob>]>,
     tidying: mpsc::Sender<SideJob>,
     poison: Poison,
 }
@@ -123,7 +124,7 @@ pub(super) struct Queue<S> {
 impl<S> Clone for Queue<S> {
     fn clone(&self) -> Self {
         let (jobs, reads, tidying) = (self.jobs.clone(), self.reads.clone(), self.tidying.clone());
-        Self { jobs, reads, tidying, poison: self.poison.clone() }
+        Self { jobs, reads, scans: Arc::clone(&self.scans), tidying, poison: self.poison.clone() }
     }
 }
 
@@ -148,18 +149,26 @@ impl<S: Store> Queue<S> {
             (sender, Worker { name: format!("{name}-{kind}"), work })
         };
         let ((reads, read), (tidying, tidy)) = (beside("read"), beside("tidy"));
-        let queue = Self { jobs, reads, tidying, poison: poison.clone() };
+        let (scans, mut workers): (Vec<_>, Vec<_>) =
+            (0..tablets.len().clamp(1, SCAN_THREADS)).map(|_| beside("scan")).unzip();
+        let queue = Self { jobs, reads, scans: scans.into(), tidying, poison: poison.clone() };
         let writes = Panics(poison.clone());
         let write = Box::pin(async move {
             let _noted = writes;
             serve(tablets, job_queue, poison).await;
         });
-        (queue, vec![Worker { name: format!("{name}-write"), work: write }, read, tidy])
+        workers.extend([Worker { name: format!("{name}-write"), work: write }, read, tidy]);
+        (queue, workers)
     }
 
     /// Waits until the storage fails, and says how.
     pub(super) async fn failed(&self) -> String {
         self.poison.noted().await
+    }
+
+    /// That it has not failed.
+    pub(super) fn check(&self) -> Result<(), TabletError> {
+        self.poison.check()
     }
 
     /// Runs a call on a tablet's state.
@@ -192,6 +201,14 @@ impl<S: Store> Queue<S> {
         read: impl FnOnce() -> Result<T, TabletError> + Send + 'static,
     ) -> Result<T, TabletError> {
         self.beside(&self.reads, read).await
+    }
+
+    pub(super) async fn scan<T: Send + 'static>(
+        &self,
+        tablet: usize,
+        scan: impl FnOnce() -> Result<T, TabletError> + Send + 'static,
+    ) -> Result<T, TabletError> {
+        self.beside(&self.scans[tablet % self.scans.len()], scan).await
     }
 
     /// Tidies the storage up.

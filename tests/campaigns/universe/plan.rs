@@ -100,6 +100,7 @@ impl Plan {
                 keep_age,
                 keep_versions: chance.between(1, 3) as usize,
                 wal: chance.happens(0.3),
+                read_cache: chance.skewed(1_000, 8 << 20),
                 ..TabletOptions::default()
             },
             windows,

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard};
 use untorn::tablet::keys::KeyKind as Kept;
-use untorn::tablet::store::{Read, Space, Store, StoreBatch, StoreFailed, StoreScan};
+use untorn::tablet::store::{Read, Scanned, Space, Store, StoreBatch, StoreFailed};
 
 type Changed = Vec<(Space, Vec<u8>, Option<Bytes>)>;
 
@@ -82,7 +82,7 @@ impl Read for SimStore {
         Ok(self.disk().entries.get(&(space, key.to_vec())).cloned())
     }
 
-    fn scan(&self, space: Space, from: &[u8], below: &[u8]) -> StoreScan<'_, Self> {
+    fn scan<'a>(&'a self, space: Space, from: &[u8], below: &[u8]) -> impl Iterator<Item = Scanned<Self>> + use<'a> {
         let mut next = Bound::Included((space, from.to_vec()));
         let end = Bound::Excluded((space, below.to_vec()));
         let mut done = from >= below;
@@ -98,7 +98,7 @@ impl Read for SimStore {
             }
             Some(page.into_iter().map(|((_, key), v)| (Bytes::copy_from_slice(key), v.clone())).collect::<Vec<_>>())
         });
-        Box::new(pages.flatten().map(Ok))
+        pages.flatten().map(Ok)
     }
 }
 

@@ -396,9 +396,17 @@ impl TabletLeader for TabletClient {
     }
 
     async fn read(&self, request: ReadRequest) -> Result<ReadPage, TabletError> {
+        // As the console reads: through the tablet's cache of pages.
+        let is_packed = !request.history && self.process.world.chance(|chance| chance.happens(0.8));
         self.call("a read", move |engine| {
             let request = request.clone();
-            Box::pin(async move { engine.read(request).await })
+            Box::pin(async move {
+                if is_packed {
+                    engine.read_packed(request).await.map(|rows| ReadPage::from(&rows))
+                } else {
+                    engine.read(request).await
+                }
+            })
         })
         .await
     }

@@ -110,7 +110,7 @@ pub fn missing_relation(name: &Name) -> SqlError {
 /// Asks for the tables only where it must: a standby has none, and says why.
 pub fn find(context: &dyn Context, name: &Name) -> Result<Origin> {
     let schemas = name.qualifier().map_or_else(|| search_path(context), |schema| vec![schema.to_owned()]);
-    let mut tables = None;
+    let mut database = None;
     for schema in &schemas {
         let found = match schema.as_str() {
             PG_CATALOG | INFORMATION_SCHEMA => {
@@ -119,9 +119,8 @@ pub fn find(context: &dyn Context, name: &Name) -> Result<Origin> {
             _ => {
                 let views = if schema == VIEWS { context.views() } else { Vec::new() };
                 views.into_iter().find(|view| view.name() == name.last()).map(Origin::View).or_else(|| {
-                    let tables = tables.get_or_insert_with(|| context.database().and_then(|it| it.tables()));
-                    let mut tables = tables.iter().flatten();
-                    tables.find(|it| it.name == name.last() && it.schema == *schema).cloned().map(Origin::Table)
+                    let database = database.get_or_insert_with(|| context.database()).as_ref().ok()?;
+                    database.table(schema, name.last()).map(Origin::Table)
                 })
             }
         };
@@ -129,7 +128,7 @@ pub fn find(context: &dyn Context, name: &Name) -> Result<Origin> {
             return Ok(origin);
         }
     }
-    Err(tables.and_then(Result::err).unwrap_or_else(|| missing_relation(name)))
+    Err(database.and_then(Result::err).unwrap_or_else(|| missing_relation(name)))
 }
 
 pub struct Relation {
@@ -192,7 +191,7 @@ fn number_for(name: &str, is_taken: impl Fn(i64) -> bool) -> i64 {
 impl Catalog {
     pub fn new(context: Arc<dyn Context>) -> Self {
         let database = context.database().ok();
-        let tables = database.iter().flat_map(|database| database.tables().unwrap_or_default()).map(Origin::Table);
+        let tables = database.iter().flat_map(|database| database.tables()).map(Origin::Table);
         let origins = System::all().map(Origin::System).chain(context.views().into_iter().map(Origin::View));
         let mut relations = BTreeMap::new();
         for origin in origins.chain(tables) {

@@ -6,7 +6,7 @@ use super::{Call, Entry, Rows, ok, rows_of};
 use crate::console::error::Result;
 use crate::console::sql::types::array::{Array, too_large};
 use crate::console::sql::types::{TEXT, Value, order};
-use crate::limits::SQL_ARRAY_ELEMENTS_MAX;
+use crate::limits::ARRAY_ELEMENTS_MAX;
 use std::collections::HashSet;
 
 const BOUND: &str = "anyarray,int4>int4";
@@ -91,7 +91,7 @@ fn to_string(call: &Call<'_>) -> Result<Value> {
 }
 
 fn from_string(call: &Call<'_>) -> Result<Value> {
-    let (text, most) = (call[0].text(), SQL_ARRAY_ELEMENTS_MAX + 1);
+    let (text, most) = (call[0].text(), ARRAY_ELEMENTS_MAX + 1);
     let parts: Vec<Value> = match &call[1] {
         _ if text.is_empty() => Vec::new(),
         Value::Null => text.chars().take(most).map(|letter| letter.to_string().into()).collect(),

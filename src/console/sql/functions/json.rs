@@ -31,7 +31,7 @@ pub(super) const ENTRIES: &[Entry] = &[
 
 /// A part of a document as the call's type.
 fn result(call: &Call<'_>, part: Option<&str>) -> Result<Value> {
-    match part.filter(|_| call.ty == TEXT).map(Json::open).transpose()? {
+    match part.filter(|_| call.ty == TEXT).map(json::open).transpose()? {
         Some(Json::String(text)) => ok(text),
         Some(Json::Plain("null")) => Ok(Value::Null),
         _ => ok(part),
@@ -39,7 +39,7 @@ fn result(call: &Call<'_>, part: Option<&str>) -> Result<Value> {
 }
 
 fn child<'a>(document: &'a str, name: Option<&str>, index: Option<i64>) -> Result<Option<&'a str>> {
-    let raw = match (Json::open(document)?, name, index) {
+    let raw = match (json::open(document)?, name, index) {
         (Json::Object(members), Some(name), _) => members.get(name).copied(),
         (Json::Array(elements), _, Some(index)) => {
             let index = usize::try_from(if index < 0 { index + elements.len() as i64 } else { index });
@@ -72,7 +72,7 @@ fn path(call: &Call<'_>) -> Result<Value> {
 }
 
 fn has(call: &Call<'_>) -> Result<Value> {
-    ok(match Json::open(call[0].text())? {
+    ok(match json::open(call[0].text())? {
         Json::Object(members) => members.contains_key(call[1].text()),
         Json::Array(elements) => elements.iter().any(|element| element.get() == json::string(call[1].text())),
         Json::String(text) => text == call[1].text(),
@@ -92,7 +92,7 @@ fn kind(call: &Call<'_>) -> Result<Value> {
 }
 
 fn elements<'a>(call: &'a Call<'_>) -> Result<Vec<&'a str>> {
-    match Json::open(call[0].text())? {
+    match json::open(call[0].text())? {
         Json::Array(elements) => Ok(elements.into_iter().map(|raw| raw.get()).collect()),
         _ => fail("22023", "the JSON value is not an array"),
     }

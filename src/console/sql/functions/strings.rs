@@ -6,8 +6,8 @@ use crate::console::error::Result;
 use crate::console::sql::errors::{fail, refuse};
 use crate::console::sql::syntax::words::quoted;
 use crate::console::sql::types::{Type, Value};
-use crate::console::values::binary::hex;
 use crate::limits::SQL_VALUE_BYTES_MAX;
+use crate::pg_text::scalar::hex;
 use md5::{Digest, Md5};
 
 const TRIMMED: &str = "text>text text,text>text";

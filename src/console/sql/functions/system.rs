@@ -8,8 +8,8 @@ use crate::console::sql::errors::fail;
 use crate::console::sql::syntax::parse_name;
 use crate::console::sql::syntax::words::{RESERVED, SPECIAL, quoted};
 use crate::console::sql::types::array::Array;
-use crate::console::sql::types::text_form::parse_uuid;
 use crate::console::sql::types::{NAME, REGCLASS, REGTYPE, TEXT, Value};
+use crate::pg_text::scalar::print_uuid;
 use rand::{Rng, SeedableRng};
 use std::cell::RefCell;
 
@@ -71,7 +71,7 @@ pub(super) fn random_bits() -> u128 {
 
 fn random_uuid(_: &Call<'_>) -> Result<Value> {
     // Version 4, variant 1.
-    ok(parse_uuid(&format!("{:032x}", random_bits() & !(0xf << 76 | 3 << 62) | 4 << 76 | 2 << 62)))
+    ok(print_uuid((random_bits() & !(0xf << 76 | 3 << 62) | 4 << 76 | 2 << 62).to_be_bytes()))
 }
 
 fn nothing(_: &Call<'_>) -> Result<Value> {

@@ -21,8 +21,9 @@ use std::collections::HashSet;
 #[derive(Default)]
 pub struct State {
     count: i64,
-    /// The sum of integers.
-    whole: i128,
+    /// The sum of integers and short decimals: its digits, and how many of them stand behind the point.
+    digits: i128,
+    scale: u32,
     /// The sum of other values, or the extreme.
     value: Value,
     more: Option<Box<More>>,
@@ -61,6 +62,18 @@ fn increase(sum: &mut Value, value: &Value, ty: Type) -> Result {
 impl State {
     fn more(&mut self) -> &mut More {
         self.more.get_or_insert_default()
+    }
+
+    /// Adds a number to a sum or a count, unless the digits would be too many.
+    #[inline]
+    pub fn add_short(&mut self, digits: i64, scale: u32) -> bool {
+        let widened =
+            |digits: i128, by: u32| if by == 0 { Some(digits) } else { digits.checked_mul(10_i128.checked_pow(by)?) };
+        let wider = self.scale.max(scale);
+        let sum = widened(self.digits, wider - self.scale).zip(widened(digits.into(), wider - scale));
+        let Some(sum) = sum.and_then(|(sum, digits)| sum.checked_add(digits)) else { return false };
+        (self.digits, self.scale, self.count) = (sum, wider, self.count + 1);
+        true
     }
 
     /// `ty` is that of the result.
@@ -102,7 +115,7 @@ impl State {
         let (of, before) = (aggregate.args[0].ty, self.value.bytes());
         match (aggregate.fold, value) {
             (Fold::Count | Fold::Percentile { .. }, _) => {}
-            (Fold::Sum | Fold::Average, Value::Int(number)) => self.whole += i128::from(*number),
+            (Fold::Sum | Fold::Average, Value::Int(number)) => self.digits += i128::from(*number),
             (Fold::Sum | Fold::Average, _) => increase(&mut self.value, value, ty)?,
             (Fold::Spread { .. }, _) => self.spread(value, ty)?,
             (Fold::Extreme(wanted), _) => {
@@ -156,15 +169,18 @@ impl State {
 
     pub fn so_far(&self, fold: Fold, ty: Type) -> Result<Value> {
         let text = self.more.as_ref().map_or("", |more| &more.text);
-        let sum = || if let Value::Numeric(sum) = &self.value { sum.clone() } else { Numeric::whole(self.whole) };
+        let sum = || match (&self.value, Numeric::scaled(self.digits, self.scale)) {
+            (Value::Numeric(others), short) => short.plus(others),
+            (_, short) => Ok(short),
+        };
         Ok(match (fold, &self.value) {
             (Fold::Count, _) => self.count.into(),
             _ if self.count == 0 => Value::Null,
-            (Fold::Sum, _) if ty == INT8 => fitted(ty, self.whole.try_into().ok())?.into(),
-            (Fold::Sum, Value::Null) => sum().into(),
+            (Fold::Sum, _) if ty == INT8 => fitted(ty, self.digits.try_into().ok())?.into(),
+            (Fold::Sum, Value::Null | Value::Numeric(_)) => sum()?.into(),
             (Fold::Average, Value::Float(sum)) => (sum / self.count as f64).into(),
             (Fold::Average, Value::Interval(sum)) => sum.scaled(|part| part / self.count as f64)?.into(),
-            (Fold::Average, _) => sum().divided(&Numeric::whole(self.count))?.into(),
+            (Fold::Average, _) => sum()?.divided(&Numeric::whole(self.count))?.into(),
             (Fold::Spread { is_sample, is_root }, _) => self.variance(self.count - i64::from(is_sample), is_root)?,
             (Fold::Strings, _) => text.into(),
             (Fold::Array, _) => format!("{{{text}}}").into(),

@@ -4,7 +4,7 @@ use super::evaluate::Row;
 use super::fold::State;
 use super::memory::{Budget, Held};
 use super::operators::schema;
-use super::{Chunk, Chunks, Env};
+use super::{Chunk, Chunks, Env, columnwise};
 use crate::console::error::Result;
 use crate::console::sql::errors::internal;
 use crate::console::sql::expr::{Column, Expr};
@@ -55,7 +55,7 @@ impl Groups {
     fn read_as_one(&mut self, input: Chunks) -> Result<Chunks> {
         self.states.resize_with(self.aggregates.len(), State::default);
         for chunk in input {
-            self.add(&chunk?, &|_| 0)?;
+            self.add(&chunk?, |_| 0)?;
         }
         Ok(Box::new(std::iter::once(Ok(Chunk { rows: 1, columns: Vec::new() }))))
     }
@@ -76,16 +76,16 @@ impl Groups {
                 self.states.resize_with(places.count as usize * self.aggregates.len(), State::default);
                 firsts.push(chunk.keep(&carried)?.take(new)?)?;
             }
-            self.add(&chunk, &|row| numbers[row])?;
+            self.add(&chunk, |row| numbers[row])?;
         }
         Ok(firsts.drain())
     }
 
-    fn add(&mut self, chunk: &Chunk, place: &dyn Fn(usize) -> usize) -> Result {
+    fn add(&mut self, chunk: &Chunk, group_of: impl Fn(usize) -> usize) -> Result {
         for (index, (column, aggregate)) in self.aggregates.iter().enumerate() {
-            for row in 0..chunk.rows {
-                let state = &mut self.states[place(row) * self.aggregates.len() + index];
-                state.add(aggregate, column.ty, Row::new(&self.env, chunk, row), &mut self.budget)?;
+            let place = |row| group_of(row) * self.aggregates.len() + index;
+            for row in columnwise::fold(chunk, aggregate, &mut self.states, place) {
+                self.states[place(row)].add(aggregate, column.ty, Row::new(&self.env, chunk, row), &mut self.budget)?;
             }
         }
         Ok(())

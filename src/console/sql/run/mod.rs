@@ -2,6 +2,7 @@
 //! DataFusion's, and so is the account of memory.
 
 mod chunk;
+mod columnwise;
 mod evaluate;
 mod expand;
 mod fold;
@@ -121,9 +122,9 @@ impl Env {
 
     fn filter(&self, input: Chunks, conditions: Vec<Expr>, plan: Arc<Plan>) -> Chunks {
         self.each(input, move |env, chunk| {
-            let mut passed = Vec::new();
-            for index in 0..chunk.rows {
-                passed.extend(Row::new(env, &chunk, index).meets(&conditions)?.then_some(index as u32));
+            let mut passed: Vec<_> = (0..chunk.rows as u32).collect();
+            for condition in &conditions {
+                passed = columnwise::passing(env, &chunk, condition, passed)?;
             }
             chunk.keep(&plan.columns)?.take(passed)
         })

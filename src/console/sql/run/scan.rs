@@ -8,11 +8,11 @@ use crate::console::sql::catalog::Origin;
 use crate::console::sql::errors::internal;
 use crate::console::sql::expr::Column;
 use crate::console::sql::plan::Scan;
-use crate::console::sql::types::text_form::{fitted, read, utf8};
+use crate::console::sql::types::text_form::{fitted, parse_integer, read, utf8};
 use crate::console::sql::types::{Storage, Value, modifier};
-use crate::console::values::binary::hex;
+use crate::pg_text::scalar::{from_hex, hex};
 use crate::record::Key;
-use arrow::array::{ArrayRef, LargeStringArray};
+use arrow::array::{ArrayRef, Int64Array, LargeStringArray};
 use arrow::buffer::{NullBuffer, OffsetBuffer};
 use bytes::Bytes;
 use futures::StreamExt;
@@ -41,8 +41,7 @@ pub fn key_of(table: &Table, columns: &[Column], values: &[Value]) -> Option<Vec
 
 /// The key of a row from what [`Scan::row_key`] holds.
 pub fn row_key(digits: &str) -> Key {
-    let pairs = (0..digits.len()).step_by(2).filter_map(|at| digits.get(at..at + 2));
-    Key(pairs.filter_map(|pair| u8::from_str_radix(pair, 16).ok()).collect())
+    Key(from_hex(digits).unwrap_or_default().into())
 }
 
 fn page_of<'a>(rows: impl Iterator<Item = Vec<Option<&'a [u8]>>>, width: usize) -> Page {
@@ -86,7 +85,7 @@ pub fn scan(env: &Env, scan: &Scan, needed: &[Column]) -> Result<Chunks> {
 
 fn whole_table(env: Env, table: &Table, wanted: &[usize], columns: Vec<Column>, key: Option<Column>) -> Result<Chunks> {
     let worker = env.execution.session.worker.clone();
-    let mut pages = futures::stream::select_all(worker.ask(async { env.transaction()?.scan(table, wanted) })?);
+    let mut pages = worker.ask(async { env.transaction()?.scan(table, wanted, key.is_some()) })?;
     Ok(Box::new(std::iter::from_fn(move || {
         let page = worker.ask(async { pages.next().await.transpose() }).transpose()?;
         Some(page.and_then(|page| chunk_of(&env, page, &columns, key)))
@@ -102,16 +101,25 @@ fn chunk_of(env: &Env, page: Page, columns: &[Column], row_key: Option<Column>) 
 }
 
 fn array_of(env: &Env, column: Column, texts: TextColumn) -> Result<ArrayRef> {
+    let nulls = texts.is_null.contains(&true).then(|| texts.is_null.iter().map(|it| !it).collect::<NullBuffer>());
     if column.ty.storage() == Storage::Text {
         let offsets = OffsetBuffer::new([0].into_iter().chain(texts.ends.iter().map(|end| *end as i64)).collect());
-        let nulls = texts.is_null.contains(&true).then(|| texts.is_null.iter().map(|it| !it).collect::<NullBuffer>());
         let array = LargeStringArray::try_new(offsets, texts.text.into(), nulls);
         return Ok(Arc::new(array.map_err(|_| SqlError::new("22021", "a value of the table is not UTF-8"))?));
     }
     let text = utf8(&texts.text)?;
-    build(column.ty, texts.ends.len(), &mut env.budget(), &mut |row| {
+    let value = |row: usize| {
         let start = row.checked_sub(1).map_or(0, |before| texts.ends[before]);
-        let value = text.get(start..texts.ends[row]).filter(|_| !texts.is_null[row]);
-        value.map_or(Ok(Value::Null), |value| read(column.ty, value))
+        text.get(start..texts.ends[row]).filter(|_| !texts.is_null[row])
+    };
+    if column.ty.is_integer() {
+        let mut numbers = Vec::with_capacity(texts.ends.len());
+        for row in 0..texts.ends.len() {
+            numbers.push(value(row).map_or(Ok(0), |value| parse_integer(column.ty, value))?);
+        }
+        return Ok(Arc::new(Int64Array::new(numbers.into(), nulls)));
+    }
+    build(column.ty, texts.ends.len(), &mut env.budget(), &mut |row| {
+        value(row).map_or(Ok(Value::Null), |value| read(column.ty, value))
     })
 }

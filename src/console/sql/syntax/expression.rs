@@ -1,10 +1,10 @@
 //! Operators, by precedence.
 
-use super::lexer::Kind;
 use super::parser::Parser;
 use super::{Call, Term};
 use crate::console::error::Result;
 use crate::console::sql::errors::refuse;
+use crate::console::statement::lexer::Class;
 
 /// From the weakest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -67,7 +67,7 @@ impl Parser<'_> {
             "at" if self.peek(1) == "time" => Level::Zone,
             "collate" => Level::Collate,
             "::" | "[" | "." => Level::Suffix,
-            _ if self.kind(0) == Some(Kind::Operator) || self.sees("operator (") => Level::Other,
+            _ if self.class(0) == Some(Class::Operator) || self.sees("operator (") => Level::Other,
             _ => return None,
         })
     }
@@ -96,7 +96,7 @@ impl Parser<'_> {
         }
         self.enclosed(|parser| {
             parser.eat("pg_catalog .");
-            if parser.kind(0) == Some(Kind::Operator) { Ok(parser.take()) } else { Err(parser.unexpected()) }
+            if parser.class(0) == Some(Class::Operator) { Ok(parser.take()) } else { Err(parser.unexpected()) }
         })
     }
 

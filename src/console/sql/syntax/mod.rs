@@ -2,7 +2,7 @@
 //! the engine would ignore.
 
 mod expression;
-mod lexer;
+mod lexemes;
 mod parser;
 mod primary;
 mod query;
@@ -205,7 +205,7 @@ pub enum JoinOn {
 }
 
 #[derive(Debug)]
-pub enum Statement {
+pub enum Parsed {
     Query { query: Box<Query>, as_of: Option<Term> },
     Write(Box<Write>),
     Definition(Definition),

@@ -1,12 +1,13 @@
 //! The cursor over the tokens, with names and names of types. It never goes back far, so its time is linear.
 
-use super::lexer::{Kind, Token, syntax_error, tokens};
+use super::lexemes::{Lexeme, lexemes};
 use super::words::is_reserved;
-use super::{Name, Statement, Term, TypeName};
+use super::{Name, Parsed, Term, TypeName};
 use crate::console::error::{Result, SqlError};
 use crate::console::sql::errors::{excerpt, refuse, too_complex};
+use crate::console::statement::lexer::{Class, syntax_error};
 
-pub fn parse_statement(text: &str, depth_max: usize) -> Result<Statement> {
+pub fn parse_statement(text: &str, depth_max: usize) -> Result<Parsed> {
     Parser::whole(text, depth_max, Parser::statement)
 }
 
@@ -24,7 +25,7 @@ pub fn parse_type(text: &str) -> Result<TypeName> {
 
 pub(super) struct Parser<'a> {
     pub text: &'a str,
-    pub tokens: Vec<Token>,
+    pub tokens: Vec<Lexeme>,
     pub next: usize,
     depth_max: usize,
     /// Of the parser's own calls.
@@ -35,7 +36,7 @@ pub(super) struct Parser<'a> {
 
 impl<'a> Parser<'a> {
     fn whole<T>(text: &'a str, depth_max: usize, read: fn(&mut Self) -> Result<T>) -> Result<T> {
-        let mut parser = Self { text, tokens: tokens(text)?, next: 0, depth_max, depth: 0, height: 0 };
+        let mut parser = Self { text, tokens: lexemes(text)?, next: 0, depth_max, depth: 0, height: 0 };
         let whole = read(&mut parser)?;
         while parser.eat(";") {}
         if parser.next < parser.tokens.len() { Err(parser.unexpected()) } else { Ok(whole) }
@@ -74,14 +75,14 @@ impl<'a> Parser<'a> {
         })
     }
 
-    pub fn kind(&self, ahead: usize) -> Option<Kind> {
-        self.tokens.get(self.next + ahead).map(|token| token.kind)
+    pub fn class(&self, ahead: usize) -> Option<Class> {
+        self.tokens.get(self.next + ahead).map(|token| token.class)
     }
 
     /// A key word or sign; empty for all other tokens.
     pub fn peek(&self, ahead: usize) -> &str {
         match self.tokens.get(self.next + ahead) {
-            Some(Token { kind: Kind::Word | Kind::Operator | Kind::Punctuation, text, .. }) => text,
+            Some(Lexeme { class: Class::Word | Class::Operator | Class::Sign, text, .. }) => text,
             _ => "",
         }
     }
@@ -141,7 +142,7 @@ impl<'a> Parser<'a> {
     }
 
     pub fn sees_identifier(&self) -> bool {
-        self.kind(0) == Some(Kind::Quoted) || (self.kind(0) == Some(Kind::Word) && !is_reserved(self.peek(0)))
+        self.class(0) == Some(Class::Quoted) || (self.class(0) == Some(Class::Word) && !is_reserved(self.peek(0)))
     }
 
     pub fn identifier(&mut self) -> Result<String> {
@@ -150,7 +151,11 @@ impl<'a> Parser<'a> {
 
     /// A name where key words are allowed, too.
     pub fn label(&mut self) -> Result<String> {
-        if matches!(self.kind(0), Some(Kind::Word | Kind::Quoted)) { Ok(self.take()) } else { Err(self.unexpected()) }
+        if matches!(self.class(0), Some(Class::Word | Class::Quoted)) {
+            Ok(self.take())
+        } else {
+            Err(self.unexpected())
+        }
     }
 
     pub fn name(&mut self) -> Result<Name> {
@@ -167,7 +172,7 @@ impl<'a> Parser<'a> {
 
     pub fn integer(&mut self) -> Result<i32> {
         let sign = if self.eat("-") { -1 } else { 1 };
-        let number = self.tokens.get(self.next).filter(|token| token.kind == Kind::Number);
+        let number = self.tokens.get(self.next).filter(|token| token.class == Class::Number);
         let number = number.and_then(|token| token.text.parse::<i32>().ok()).ok_or_else(|| self.unexpected())?;
         self.next += 1;
         Ok(sign * number)
@@ -188,7 +193,7 @@ impl<'a> Parser<'a> {
         }
         let mut is_array = self.eat("array");
         while self.eat("[") {
-            self.next += usize::from(self.kind(0) == Some(Kind::Number));
+            self.next += usize::from(self.class(0) == Some(Class::Number));
             self.expect("]")?;
             is_array = true;
         }

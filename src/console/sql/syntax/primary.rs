@@ -1,23 +1,23 @@
 //! What operators stand between: constants, names, calls, and the standard's functions with a syntax of their own.
 
 use super::expression::{Level, call};
-use super::lexer::Kind;
 use super::parser::Parser;
 use super::{Call, Frame, Name, Term, Window};
 use crate::console::error::Result;
 use crate::console::sql::errors::{fail, refuse};
+use crate::console::statement::lexer::Class;
 
 impl Parser<'_> {
     pub fn primary(&mut self) -> Result<Term> {
-        match self.kind(0) {
-            Some(Kind::Number) => Ok(Term::Number(self.take())),
-            Some(Kind::String) => Ok(Term::String(self.take())),
-            Some(Kind::Parameter) => match self.take().parse::<u16>() {
+        match self.class(0) {
+            Some(Class::Number) => Ok(Term::Number(self.take())),
+            Some(Class::Text) => Ok(Term::String(self.take())),
+            Some(Class::Parameter) => match self.take().parse::<u16>() {
                 Ok(number @ 1..) => Ok(Term::Parameter(usize::from(number) - 1)),
                 _ => fail("42P02", "parameters are $1 to $65535"),
             },
-            Some(Kind::Word) => self.key_word()?.map_or_else(|| self.named(), Ok),
-            Some(Kind::Quoted) => self.named(),
+            Some(Class::Word) => self.key_word()?.map_or_else(|| self.named(), Ok),
+            Some(Class::Quoted) => self.named(),
             _ if self.eat("*") => Ok(Term::Star(Name { parts: Vec::new(), at: self.position() })),
             _ => self.in_parentheses(),
         }
@@ -82,7 +82,7 @@ impl Parser<'_> {
     /// `date '2026-01-01'`.
     fn typed_constant(&mut self) -> Result<Option<Term>> {
         let start = self.next;
-        let Some(mut type_name) = self.type_name().ok().filter(|_| self.kind(0) == Some(Kind::String)) else {
+        let Some(mut type_name) = self.type_name().ok().filter(|_| self.class(0) == Some(Class::Text)) else {
             self.next = start;
             return Ok(None);
         };
@@ -161,7 +161,7 @@ impl Parser<'_> {
         if self.eat("current row") {
             return Ok(Some(0));
         }
-        if with_peers || self.kind(0) != Some(Kind::Number) {
+        if with_peers || self.class(0) != Some(Class::Number) {
             return refuse("distances in a window's frame, but for numbers behind ROWS");
         }
         let rows = i64::from(self.integer()?);
@@ -199,7 +199,7 @@ impl Parser<'_> {
     }
 
     fn extract(&mut self) -> Result<Term> {
-        let field = if self.kind(0) == Some(Kind::String) { self.take() } else { self.label()? };
+        let field = if self.class(0) == Some(Class::Text) { self.take() } else { self.label()? };
         self.expect("from")?;
         Ok(call("extract", vec![Term::String(field), self.term()?]))
     }

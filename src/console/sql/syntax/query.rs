@@ -1,10 +1,10 @@
 //! `SELECT`, `VALUES`, and what combines them.
 
-use super::lexer::Kind;
 use super::parser::Parser;
 use super::{Alias, Body, Common, JoinKind, JoinOn, Name, Order, Query, Select, SetOperation, Source, Target, Term};
 use crate::console::error::Result;
 use crate::console::sql::errors::refuse;
+use crate::console::statement::lexer::Class;
 use std::sync::Arc;
 
 impl Query {
@@ -134,7 +134,7 @@ impl Parser<'_> {
         if !self.eat("all") && self.eat("distinct") {
             select.distinct = Some(if self.eat("on") { self.enclosed_list(Self::term)? } else { Vec::new() });
         }
-        if self.kind(0).is_some() && !matches!(self.peek(0), "from" | "where" | ")" | ";") {
+        if self.class(0).is_some() && !matches!(self.peek(0), "from" | "where" | ")" | ";") {
             select.targets = self.separated(",", Self::target)?;
         }
         self.refuse_any(&["into"])?;
@@ -155,9 +155,9 @@ impl Parser<'_> {
 
     /// `of` is also a name, which no time follows.
     pub fn sees_as_of(&self) -> bool {
-        let is_time = match self.kind(2) {
-            Some(Kind::Word) => !super::words::is_reserved(self.peek(2)) || self.peek(2).starts_with("current_"),
-            Some(Kind::Punctuation) => self.peek(2) == "(",
+        let is_time = match self.class(2) {
+            Some(Class::Word) => !super::words::is_reserved(self.peek(2)) || self.peek(2).starts_with("current_"),
+            Some(Class::Sign) => self.peek(2) == "(",
             kind => kind.is_some(),
         };
         is_time && self.sees("as of")

@@ -3,7 +3,7 @@
 use super::expression::Level;
 use super::parser::Parser;
 use super::words::COMMANDS;
-use super::{Action, ColumnDefinition, Common, Conflict, Definition, Statement, Term, Write};
+use super::{Action, ColumnDefinition, Common, Conflict, Definition, Parsed, Term, Write};
 use crate::console::error::Result;
 use crate::console::sql::errors::{fail, refuse};
 use std::sync::Arc;
@@ -11,14 +11,14 @@ use std::sync::Arc;
 const CONSTRAINTS: [&str; 5] = ["unique", "check", "foreign key", "references", "exclude using"];
 
 impl Parser<'_> {
-    pub fn statement(&mut self) -> Result<Statement> {
+    pub fn statement(&mut self) -> Result<Parsed> {
         if self.eat("create table") {
-            return self.create().map(Statement::Definition);
+            return self.create().map(Parsed::Definition);
         }
         if self.eat("drop table") {
             let (if_exists, tables) = (self.eat("if exists"), self.separated(",", Self::name)?);
             let _nothing_depends = self.eat("cascade") || self.eat("restrict");
-            return Ok(Statement::Definition(Definition::Drop { tables, if_exists }));
+            return Ok(Parsed::Definition(Definition::Drop { tables, if_exists }));
         }
         if COMMANDS.contains(&self.peek(0)) {
             let object = if matches!(self.peek(0), "create" | "drop" | "alter") { self.peek(1) } else { "" };
@@ -26,10 +26,10 @@ impl Parser<'_> {
         }
         let with = self.with()?;
         if matches!(self.peek(0), "insert" | "update" | "delete" | "truncate") {
-            return Ok(Statement::Write(Box::new(self.write(with)?)));
+            return Ok(Parsed::Write(Box::new(self.write(with)?)));
         }
         let query = Box::new(self.query_with(with)?);
-        Ok(Statement::Query { query, as_of: self.after("as of", Self::term)? })
+        Ok(Parsed::Query { query, as_of: self.after("as of", Self::term)? })
     }
 
     fn write(&mut self, with: Vec<Arc<Common>>) -> Result<Write> {

@@ -4,9 +4,9 @@ use super::text_form::{print, read};
 use super::{INT2VECTOR, OIDVECTOR, TEXT, Type, Value};
 use crate::console::error::{Result, SqlError};
 use crate::console::sql::errors::{excerpt, refuse};
-use crate::limits::{SQL_ARRAY_ELEMENTS_MAX, SQL_VALUE_BYTES_MAX};
-use std::iter::Peekable;
-use std::str::Chars;
+use crate::limits::{ARRAY_ELEMENTS_MAX, SQL_VALUE_BYTES_MAX};
+use crate::pg_text::Misfit;
+use crate::pg_text::array::{self, TextArray};
 
 /// `box[]`, whose elements are separated by semicolons.
 const BOXES: Type = Type(1020);
@@ -71,65 +71,26 @@ impl From<Array> for Value {
 }
 
 pub fn print_element(ty: Type, value: &Value) -> String {
-    if value.is_null() {
-        return "NULL".into();
-    }
-    let text = print(ty, value);
-    let is_special = |letter: char| "{},\"\\\u{b}".contains(letter) || letter.is_ascii_whitespace();
-    if text.is_empty() || text.eq_ignore_ascii_case("null") || text.contains(is_special) {
-        format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""))
-    } else {
-        text.into_owned()
-    }
+    let mut text = String::new();
+    array::print_element((!value.is_null()).then(|| print(ty, value)).as_deref(), &mut text);
+    text
 }
 
 pub fn too_large() -> SqlError {
     SqlError::new(
         "54000",
-        format!("an array has more than {SQL_ARRAY_ELEMENTS_MAX} elements or {SQL_VALUE_BYTES_MAX} bytes"),
+        format!("an array has more than {ARRAY_ELEMENTS_MAX} elements or {SQL_VALUE_BYTES_MAX} bytes"),
     )
 }
 
 fn split(text: &str) -> Result<(i64, Vec<Option<String>>)> {
-    let malformed = || SqlError::new("22P02", format!("malformed array literal: \"{}\"", excerpt(text)));
-    let trimmed = text.trim_ascii();
-    let (bounds, body) = trimmed.strip_prefix('[').and_then(|it| it.split_once("]=")).unwrap_or(("1:", trimmed));
-    let inner = body.strip_prefix('{').and_then(|it| it.strip_suffix('}')).ok_or_else(malformed)?.trim_ascii_start();
-    if inner.starts_with('{') {
-        return refuse("arrays of several dimensions, but for showing them");
+    let array = TextArray::read(text, ARRAY_ELEMENTS_MAX).map_err(|misfit| match misfit {
+        Misfit::Length => too_large(),
+        _ => SqlError::new("22P02", format!("malformed array literal: \"{}\"", excerpt(text))),
+    })?;
+    match array.dimensions[..] {
+        [] => Ok((1, array.elements)),
+        [(_, lower)] => Ok((lower.into(), array.elements)),
+        _ => refuse("arrays of several dimensions, but for showing them"),
     }
-    let lower = bounds.split_once(':').and_then(|(lower, _)| lower.parse::<i32>().ok()).ok_or_else(malformed)?;
-    let (mut letters, mut elements) = (inner.chars().peekable(), Vec::new());
-    while !inner.is_empty() && (elements.is_empty() || letters.next().is_some()) {
-        elements.push(next_element(&mut letters).ok_or_else(malformed)?);
-        if elements.len() > SQL_ARRAY_ELEMENTS_MAX {
-            return Err(too_large());
-        }
-    }
-    Ok((lower.into(), elements))
-}
-
-/// Reads up to the next comma.
-fn next_element(letters: &mut Peekable<Chars<'_>>) -> Option<Option<String>> {
-    let skip_space = |letters: &mut Peekable<Chars<'_>>| while letters.next_if(char::is_ascii_whitespace).is_some() {};
-    skip_space(letters);
-    let is_quoted = letters.next_if_eq(&'"').is_some();
-    let (mut text, mut escaped_end) = (String::new(), 0);
-    while let Some(letter) = letters.next_if(|letter| *letter != if is_quoted { '"' } else { ',' }) {
-        match letter {
-            '\\' => {
-                text.push(letters.next()?);
-                escaped_end = text.len();
-            }
-            '{' | '}' | '"' if !is_quoted => return None,
-            _ => text.push(letter),
-        }
-    }
-    if is_quoted {
-        letters.next()?;
-        skip_space(letters);
-        return matches!(letters.peek(), None | Some(',')).then_some(Some(text));
-    }
-    text.truncate(text.trim_ascii_end().len().max(escaped_end));
-    (!text.is_empty()).then(|| (escaped_end > 0 || !text.eq_ignore_ascii_case("null")).then_some(text))
 }

@@ -1,75 +1,32 @@
-//! Dates and times in ISO form, as days and microseconds since 2000 in UTC.
+//! Dates and times by their types, with SQL's errors.
 
 use super::zone::Zone;
 use super::{DATE, TIME, TIMESTAMPTZ, Type};
 use crate::console::error::{Result, SqlError};
 use crate::console::sql::errors::{bad_input, excerpt};
-use crate::postgres::timestamp::{self, DAYS_TO_2000};
-
-pub const SECOND: i64 = 1_000_000;
-pub const MINUTE: i64 = 60 * SECOND;
-pub const HOUR: i64 = 60 * MINUTE;
-pub const DAY: i64 = 24 * HOUR;
-/// 1970, in days.
-pub const UNIX_EPOCH: i64 = -10_957;
-/// PostgreSQL's bounds, in days: 4714 BC to 5874897 for dates, to 294276 for timestamps.
-const DATES: std::ops::Range<i64> = -2_451_545..2_145_031_949;
-const TIMESTAMP_DAYS_END: i64 = 106_751_983;
-
-pub fn is_infinite(moment: i64) -> bool {
-    moment == i64::MIN || moment == i64::MAX
-}
+pub use crate::pg_text::calendar::{
+    DAY, HOUR, MINUTE, SECOND, UNIX_EPOCH, civil, days, days_in_month, is_infinite, weekday,
+};
+use crate::pg_text::{Misfit, calendar};
 
 pub fn overflow(what: &str) -> SqlError {
     SqlError::new("22008", format!("{what} out of range"))
 }
 
 pub fn checked_date(days: i64) -> Result<i64> {
-    if DATES.contains(&days) { Ok(days) } else { Err(overflow("date")) }
+    calendar::checked_date(days).ok_or_else(|| overflow("date"))
 }
 
 pub fn timestamp(days: i64, micros: i64) -> Result<i64> {
-    let moment = i64::try_from(i128::from(days) * i128::from(DAY) + i128::from(micros)).ok();
-    let moment = moment.filter(|moment| (DATES.start * DAY..TIMESTAMP_DAYS_END * DAY).contains(moment));
-    moment.ok_or_else(|| overflow("timestamp"))
-}
-
-/// The year 0 is 1 BC.
-pub fn days(year: i64, month: i64, day: i64) -> i64 {
-    timestamp::days(year, month, day) - DAYS_TO_2000
-}
-
-/// The year, month and day.
-pub fn civil(days: i64) -> (i64, i64, i64) {
-    timestamp::civil_of(days + DAYS_TO_2000)
-}
-
-pub fn days_in_month(year: i64, month: i64) -> i64 {
-    days(year + month / 12, month % 12 + 1, 1) - days(year, month, 1)
-}
-
-/// 0 is Monday.
-pub fn weekday(days: i64) -> i64 {
-    (days + 5).rem_euclid(7)
-}
-
-pub fn print_clock(micros: u64) -> String {
-    let (seconds, fraction) = (micros / 1_000_000, micros % 1_000_000);
-    let clock = format!("{:02}:{:02}:{:02}", seconds / 3_600, seconds / 60 % 60, seconds % 60);
-    if fraction == 0 { clock } else { format!("{clock}.{fraction:06}").trim_end_matches('0').to_owned() }
+    calendar::checked_timestamp(days, micros).ok_or_else(|| overflow("timestamp"))
 }
 
 pub fn print(ty: Type, moment: i64) -> String {
-    let (day, clock) = match (ty, moment) {
-        (_, i64::MIN) => return "-infinity".into(),
-        (_, i64::MAX) => return "infinity".into(),
-        (TIME, _) => return print_clock(moment.unsigned_abs()),
-        (DATE, _) => (moment, String::new()),
-        _ => (moment.div_euclid(DAY), format!(" {}", print_clock(moment.rem_euclid(DAY).unsigned_abs()))),
-    };
-    let (year, month, day) = civil(day);
-    let (year, era) = if year > 0 { (year, "") } else { (1 - year, " BC") };
-    format!("{year:04}-{month:02}-{day:02}{clock}{}{era}", if ty == TIMESTAMPTZ { "+00" } else { "" })
+    match ty {
+        TIME => calendar::print_clock(moment.unsigned_abs()),
+        DATE => calendar::print_date(moment),
+        _ => calendar::print_timestamp(moment, (ty == TIMESTAMPTZ).then_some(0)),
+    }
 }
 
 pub fn parse(ty: Type, text: &str) -> Result<i64> {
@@ -77,121 +34,16 @@ pub fn parse(ty: Type, text: &str) -> Result<i64> {
 }
 
 pub fn parse_in(zone: Zone, ty: Type, text: &str) -> Result<i64> {
-    let is = |word: &str| ty != TIME && text.trim_ascii().eq_ignore_ascii_case(word);
-    if is("infinity") || is("-infinity") {
-        return Ok(if is("infinity") { i64::MAX } else { i64::MIN });
-    }
-    let written = Reader(if is("epoch") { "1970-01-01 00:00Z" } else { text.trim_ascii() }).moment();
-    let written = written.filter(|it| if ty == TIME { it.clock.is_some() } else { it.date.is_some() });
-    let written = written.ok_or_else(|| {
-        bad_input("22007", ty, text).with_hint("The console reads the ISO form: 2026-12-23 08:40:11.5+01:00.")
-    })?;
-    let (day, micros) = written
-        .checked()
-        .ok_or_else(|| SqlError::new("22008", format!("date/time field value out of range: \"{}\"", excerpt(text))))?;
-    match (ty, written.offset) {
-        (DATE, _) => checked_date(day),
-        (TIME, _) => Ok(micros),
-        (TIMESTAMPTZ, Some(offset)) => timestamp(day, micros - offset),
-        _ => zone.for_type(ty).moment(timestamp(day, micros)?),
-    }
-}
-
-#[derive(Default)]
-struct Written {
-    date: Option<[i64; 3]>,
-    is_before_christ: bool,
-    /// Hours, minutes and microseconds.
-    clock: Option<[i64; 3]>,
-    offset: Option<i64>,
-}
-
-impl Written {
-    fn checked(&self) -> Option<(i64, i64)> {
-        let ([written_year, month, day], [hours, minutes, micros]) =
-            (self.date.unwrap_or([2000, 1, 1]), self.clock.unwrap_or_default());
-        let year = if self.is_before_christ { 1 - written_year } else { written_year };
-        let clock = hours * HOUR + minutes * MINUTE + micros;
-        let is_date = written_year > 0 && (1..=12).contains(&month) && (1..=days_in_month(year, month)).contains(&day);
-        (is_date && minutes < 60 && micros <= MINUTE && clock <= DAY).then(|| (days(year, month, day), clock))
-    }
-}
-
-struct Reader<'a>(&'a str);
-
-impl Reader<'_> {
-    fn eat(&mut self, word: &str) -> bool {
-        let is_there = self.0.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word));
-        if is_there {
-            self.0 = &self.0[word.len()..];
-        }
-        is_there
-    }
-
-    fn digits(&self) -> usize {
-        self.0.bytes().take_while(u8::is_ascii_digit).count()
-    }
-
-    fn number(&mut self, most: usize) -> Option<i64> {
-        let (digits, rest) = self.0.split_at(self.digits().min(most));
-        self.0 = rest;
-        digits.parse().ok()
-    }
-
-    fn after(&mut self, separator: &str) -> Option<i64> {
-        if self.eat(separator) { self.number(2) } else { None }
-    }
-
-    fn skip_space(&mut self) {
-        self.0 = self.0.trim_ascii_start();
-    }
-
-    fn moment(mut self) -> Option<Written> {
-        let mut written = Written::default();
-        if self.digits() == 8 {
-            written.date = Some([self.number(4)?, self.number(2)?, self.number(2)?]);
-        } else if self.digits() >= 4 {
-            written.date = Some([self.number(7)?, self.after("-")?, self.after("-")?]);
-        }
-        if written.date.is_some() && self.digits() > 0 {
-            return None;
-        }
-        self.eat("t");
-        self.skip_space();
-        if self.digits() > 0 {
-            written.clock = Some([self.number(2)?, self.after(":")?, self.seconds()?]);
-        }
-        self.skip_space();
-        // JDBC puts the era before the zone, PostgreSQL behind it.
-        written.is_before_christ = self.eat("bc");
-        self.skip_space();
-        if self.eat("z") || self.eat("utc") || self.eat("gmt") {
-            written.offset = Some(0);
-        } else if self.0.starts_with(['+', '-']) {
-            written.offset = Some(self.offset()?);
-        }
-        self.skip_space();
-        written.is_before_christ |= !self.eat("ad") && self.eat("bc");
-        self.0.is_empty().then_some(written)
-    }
-
-    fn seconds(&mut self) -> Option<i64> {
-        if !self.eat(":") {
-            return Some(0);
-        }
-        let whole = self.number(2)? * SECOND;
-        let Some(fraction) = self.0.strip_prefix('.') else { return Some(whole) };
-        let (fraction, rest) = self.0.split_at(1 + Reader(fraction).digits());
-        self.0 = rest;
-        Some(whole + (fraction.parse::<f64>().ok()? * 1e6).round_ties_even() as i64)
-    }
-
-    fn offset(&mut self) -> Option<i64> {
-        let sign = if self.eat("+") || !self.eat("-") { 1 } else { -1 };
-        let hours = self.number(if self.digits() == 3 { 1 } else { 2 })?;
-        self.eat(":");
-        let (minutes, seconds) = (self.number(2).unwrap_or(0), self.after(":").unwrap_or(0));
-        (hours < 16 && minutes < 60 && seconds < 60)
-            .then_some(sign * (hours * HOUR + minutes * MINUTE + seconds * SECOND))
+    let error = |misfit| match misfit {
+        Misfit::Range => SqlError::new("22008", format!("date/time field value out of range: \"{}\"", excerpt(text))),
+        _ => bad_input("22007", ty, text).with_hint("The console reads the ISO form: 2026-12-23 08:40:11.5+01:00."),
+    };
+    match ty {
+        DATE => calendar::date(text).map_err(error),
+        TIME => Ok(calendar::time(text).map_err(error)?.0),
+        _ => match calendar::timestamp(text, ty == TIMESTAMPTZ).map_err(error)? {
+            (moment, true) => Ok(moment),
+            (local, false) => zone.for_type(ty).moment(local),
+        },
     }
 }

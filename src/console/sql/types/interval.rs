@@ -1,49 +1,14 @@
-//! `interval`, in PostgreSQL's own style.
+//! Computing with intervals.
 
-use super::calendar::{self, DAY, HOUR, MINUTE, SECOND, overflow};
+use super::calendar::{self, DAY, overflow};
 use crate::console::error::Result;
 use crate::console::sql::errors::bad_input;
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Interval {
-    pub months: i32,
-    pub days: i32,
-    pub micros: i64,
-}
-
-/// The name in the singular that a unit of time has in `extract`, from any of its spellings.
-pub fn unit(word: &str) -> String {
-    let word = word.to_ascii_lowercase();
-    match word.as_str() {
-        "us" | "usec" | "usecs" | "microseconds" => "microsecond",
-        "ms" | "msec" | "msecs" | "milliseconds" => "millisecond",
-        "s" | "sec" | "secs" | "seconds" => "second",
-        "m" | "min" | "mins" | "minutes" => "minute",
-        "h" | "hr" | "hrs" | "hours" => "hour",
-        "d" | "days" => "day",
-        "w" | "weeks" => "week",
-        "mon" | "mons" | "months" => "month",
-        "y" | "yr" | "yrs" | "years" => "year",
-        "decades" => "decade",
-        "centuries" => "century",
-        "millennia" => "millennium",
-        other => other,
-    }
-    .to_owned()
-}
-
-/// Of the units that are always as long.
-pub fn micros_of(unit: &str) -> Option<i64> {
-    let lengths = [("microsecond", 1), ("millisecond", 1_000), ("second", SECOND), ("minute", MINUTE), ("hour", HOUR)];
-    lengths.iter().find(|(name, _)| *name == unit).map(|(_, micros)| *micros)
-}
+use crate::pg_text::Misfit;
+pub use crate::pg_text::interval::{Interval, micros_of, unit};
 
 impl Interval {
-    pub fn new(months: i128, days: i128, micros: i128) -> Result<Self> {
-        match (months.try_into(), days.try_into(), micros.try_into()) {
-            (Ok(months), Ok(days), Ok(micros)) => Ok(Self { months, days, micros }),
-            _ => Err(overflow("interval")),
-        }
+    pub(crate) fn new(months: i128, days: i128, micros: i128) -> Result<Self> {
+        Self::checked([months, days, micros]).ok_or_else(|| overflow("interval"))
     }
 
     fn parts(self) -> [i128; 3] {
@@ -51,23 +16,23 @@ impl Interval {
     }
 
     /// What it is compared by.
-    pub fn length(self) -> i128 {
+    pub(crate) fn length(self) -> i128 {
         let [months, days, micros] = self.parts();
         (months * 30 + days) * i128::from(DAY) + micros
     }
 
-    pub fn plus(self, other: Self) -> Result<Self> {
+    pub(crate) fn plus(self, other: Self) -> Result<Self> {
         let (left, right) = (self.parts(), other.parts());
         Self::new(left[0] + right[0], left[1] + right[1], left[2] + right[2])
     }
 
-    pub fn negated(self) -> Result<Self> {
+    pub(crate) fn negated(self) -> Result<Self> {
         let [months, days, micros] = self.parts();
         Self::new(-months, -days, -micros)
     }
 
     /// Each part multiplied or divided; what is left of a month goes to the days, and of a day to the time.
-    pub fn scaled(self, scale: impl Fn(f64) -> f64) -> Result<Self> {
+    pub(crate) fn scaled(self, scale: impl Fn(f64) -> f64) -> Result<Self> {
         let to_micros = |number: f64| (number * 1e6).round_ties_even() / 1e6;
         let (months, days) = (scale(self.months.into()), scale(self.days.into()));
         let more_days = to_micros(months.fract() * 30.0);
@@ -81,7 +46,7 @@ impl Interval {
     }
 
     /// A timestamp this much later.
-    pub fn after(self, moment: i64) -> Result<i64> {
+    pub(crate) fn after(self, moment: i64) -> Result<i64> {
         if calendar::is_infinite(moment) {
             return Ok(moment);
         }
@@ -92,89 +57,11 @@ impl Interval {
         calendar::timestamp(day + self.micros / DAY, moment.rem_euclid(DAY) + self.micros % DAY)
     }
 
-    pub fn parse(text: &str) -> Result<Self> {
-        let [months, days, micros] = read(&text.to_ascii_lowercase()).ok_or_else(|| {
-            bad_input("22007", "interval", text)
-                .with_hint("The console reads this form: 1 year 2 months 3 days 04:05:06.")
-        })?;
-        Self::new(months, days, micros)
-    }
-}
-
-fn read(text: &str) -> Option<[i128; 3]> {
-    let text = text.trim_ascii();
-    let (text, sign) = text.strip_suffix(" ago").map_or((text, 1), |text| (text, -1));
-    let mut rest = text.strip_prefix('@').unwrap_or(text).trim_ascii_start();
-    let (mut sum, mut units) = ([0; 3], Vec::new());
-    while !rest.is_empty() {
-        let (number, tail) = rest.split_at(rest.find(|it| !"+-.:0123456789".contains(it)).unwrap_or(rest.len()));
-        let tail = tail.trim_ascii_start();
-        let (word, tail) = tail.split_at(tail.bytes().take_while(u8::is_ascii_alphabetic).count());
-        rest = tail.trim_ascii_start();
-        let (unit, parts) = match (number.contains(':'), word) {
-            (true, "") => ("hour".to_owned(), [0, 0, read_clock(number)?]),
-            (false, "") if rest.is_empty() => ("second".to_owned(), read_amount(number, "second")?),
-            (false, "") if rest.contains(':') => ("day".to_owned(), read_amount(number, "day")?),
-            _ => (unit(word), read_amount(number, &unit(word))?),
-        };
-        if units.contains(&unit) {
-            return None;
-        }
-        units.push(unit);
-        sum = [0, 1, 2].map(|index| sum[index] + parts[index] * sign);
-    }
-    (!units.is_empty()).then_some(sum)
-}
-
-fn read_clock(text: &str) -> Option<i128> {
-    let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
-    let mut fields = unsigned.splitn(3, ':');
-    let (hours, minutes) = (fields.next()?.parse::<u64>().ok()?, fields.next()?.parse::<u8>().ok()?);
-    let [_, _, seconds] = read_amount(fields.next().unwrap_or("0"), "second")?;
-    let micros = (i128::from(hours) * 60 + i128::from(minutes)) * i128::from(MINUTE) + seconds;
-    (minutes < 60 && (0..=i128::from(MINUTE)).contains(&seconds)).then_some(if text.starts_with('-') {
-        -micros
-    } else {
-        micros
-    })
-}
-
-fn read_amount(number: &str, unit: &str) -> Option<[i128; 3]> {
-    let sign = number.parse::<f64>().ok()?.signum();
-    let (whole, fraction) = number.trim_start_matches(['+', '-']).split_once('.').unwrap_or((number, ""));
-    let whole = if whole.is_empty() { 0 } else { i128::from(whole.parse::<i64>().ok()?).abs() * sign as i128 };
-    let fraction = format!("0.{fraction}").parse::<f64>().ok()? * sign;
-    let rounded = |factor: i64| (fraction * factor as f64).round_ties_even() as i128;
-    let in_days = |days: f64| (days as i128, (days.fract() * DAY as f64).round_ties_even() as i128);
-    let in_months = |months: i64| Some([whole * i128::from(months) + rounded(months), 0, 0]);
-    let (months, days, (more_days, micros)) = match unit {
-        "millennium" => return in_months(12_000),
-        "century" => return in_months(1_200),
-        "decade" => return in_months(120),
-        "year" => return in_months(12),
-        "month" => (whole, 0, in_days(fraction * 30.0)),
-        "week" => (0, whole * 7, in_days(fraction * 7.0)),
-        "day" => (0, whole, in_days(fraction)),
-        _ => return micros_of(unit).map(|micros| [0, 0, whole * i128::from(micros) + rounded(micros)]),
-    };
-    Some([months, days + more_days, micros])
-}
-
-impl std::fmt::Display for Interval {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (mut parts, mut follows_negative) = (Vec::new(), false);
-        for (amount, unit) in [(self.months / 12, "year"), (self.months % 12, "mon"), (self.days, "day")] {
-            if amount != 0 {
-                let sign = if follows_negative && amount > 0 { "+" } else { "" };
-                parts.push(format!("{sign}{amount} {unit}{}", if amount == 1 { "" } else { "s" }));
-                follows_negative = amount < 0;
-            }
-        }
-        if parts.is_empty() || self.micros != 0 {
-            let plus = if follows_negative { "+" } else { "" };
-            let sign = if self.micros < 0 { "-" } else { plus };
-            parts.push(format!("{sign}{}", calendar::print_clock(self.micros.unsigned_abs())));
-        }
-        out.write_str(&parts.join(" "))
+    pub(crate) fn parse(text: &str) -> Result<Self> {
+        Self::read(text).map_err(|misfit| match misfit {
+            Misfit::Range => overflow("interval"),
+            _ => bad_input("22007", "interval", text)
+                .with_hint("The console reads this form: 1 year 2 months 3 days 04:05:06."),
+        })
     }
 }

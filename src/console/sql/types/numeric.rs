@@ -2,12 +2,11 @@
 
 use crate::console::error::{Result, SqlError};
 use crate::console::sql::errors::{bad_input, division_by_zero, fail};
+use crate::pg_text::decimal::{Decimal, SCALE_MAX, WHOLE_DIGITS_MAX, special};
 use num_bigint::{BigInt, Sign};
 use std::cmp::Ordering;
 
-/// PostgreSQL's bounds: digits before the point, behind it, and behind it in a quotient.
-const WHOLE_DIGITS_MAX: i64 = 131_072;
-const SCALE_MAX: i64 = 16_383;
+/// PostgreSQL's bound for the digits behind the point in a quotient.
 const QUOTIENT_SCALE_MAX: i64 = 1_000;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -29,7 +28,7 @@ pub enum Rounding {
     Up,
 }
 
-fn overflow() -> SqlError {
+pub fn overflow() -> SqlError {
     SqlError::new("22003", "value overflows numeric format")
 }
 
@@ -70,11 +69,12 @@ impl Numeric {
     }
 
     pub fn parse(text: &str) -> Result<Self> {
-        Self::parse_short(text).map_or_else(|| Self::parse_any(text), Ok)
+        Self::short(text).map_or_else(|| Self::parse_any(text), |(digits, scale)| Ok(Finite(digits.into(), scale)))
     }
 
-    /// What nearly all stored values are.
-    fn parse_short(text: &str) -> Option<Self> {
+    /// The digits and the scale of a number of up to 18 digits, as nearly all stored values are.
+    #[inline]
+    pub fn short(text: &str) -> Option<(i64, u32)> {
         let unsigned = text.strip_prefix('-').unwrap_or(text);
         let (mut digits, mut scale) = (0_i64, None);
         for (index, byte) in unsigned.bytes().enumerate() {
@@ -85,32 +85,24 @@ impl Numeric {
             }
         }
         let digits = if unsigned.len() < text.len() { -digits } else { digits };
-        (!unsigned.is_empty()).then(|| Finite(digits.into(), scale.unwrap_or(0)))
+        (!unsigned.is_empty()).then_some((digits, scale.unwrap_or(0)))
     }
 
     fn parse_any(text: &str) -> Result<Self> {
-        let invalid = || bad_input("22P02", "numeric", text);
-        let lower = text.trim_ascii().to_ascii_lowercase();
-        let (unsigned, is_negative) = (lower.strip_prefix(['+', '-']).unwrap_or(&lower), lower.starts_with('-'));
-        match unsigned {
-            "nan" if lower == "nan" => return Ok(NaN),
-            "inf" | "infinity" => return Ok(if is_negative { NegativeInfinity } else { Infinity }),
-            _ => {}
+        match special(text.trim_ascii()) {
+            Some("Infinity") => return Ok(Infinity),
+            Some("-Infinity") => return Ok(NegativeInfinity),
+            Some(_) => return Ok(NaN),
+            None => {}
         }
-        let (mantissa, exponent) = unsigned.split_once('e').unwrap_or((unsigned, "0"));
-        let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
-        let all = [whole, fraction].concat();
-        if all.is_empty() || !all.bytes().all(|byte| byte.is_ascii_digit()) {
-            return Err(invalid());
-        }
-        let scale = (fraction.len() as i64).saturating_sub(exponent.parse().map_err(|_| invalid())?);
-        let significant = all.trim_start_matches('0');
-        if scale > SCALE_MAX || (significant.len() as i64).saturating_sub(scale) > WHOLE_DIGITS_MAX {
+        let Decimal { is_negative, digits, point, scale } =
+            Decimal::parse(text.trim_ascii()).map_err(|_| bad_input("22P02", "numeric", text))?;
+        if scale > SCALE_MAX || point > WHOLE_DIGITS_MAX {
             return Err(overflow());
         }
-        let digits = BigInt::parse_bytes(significant.as_bytes(), 10).unwrap_or_default();
-        let digits = shifted(&if is_negative { -digits } else { digits }, (-scale).max(0) as u32);
-        Ok(Finite(digits, scale.max(0) as u32))
+        let zeros = (point + scale - digits.len() as i64) as u32;
+        let digits = BigInt::parse_bytes(digits.as_bytes(), 10).unwrap_or_default();
+        Ok(Finite(shifted(&if is_negative { -digits } else { digits }, zeros), scale as u32))
     }
 
     fn checked(self) -> Result<Self> {

@@ -3,11 +3,12 @@
 use super::array::Array;
 use super::calendar::{self, DAY, SECOND, is_infinite};
 use super::interval::Interval;
-use super::{TEXT, TIMESTAMP, TIMESTAMPTZ, Type, Value, text_form};
+use super::{TEXT, TIMESTAMPTZ, Type, Value, text_form};
 use crate::console::engine::Context;
 use crate::console::error::{Result, SqlError};
 use crate::console::sql::errors::{excerpt, refuse};
 use crate::console::values;
+use crate::pg_text::calendar::print_timestamp;
 use std::borrow::Cow;
 
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
@@ -77,12 +78,7 @@ impl Zone {
     pub fn print(self, ty: Type, value: &Value) -> Result<Cow<'_, str>> {
         Ok(match value {
             _ if self == Self::default() => text_form::print(ty, value),
-            Value::Int(moment) if ty == TIMESTAMPTZ && !is_infinite(*moment) => {
-                let (east, local) = (self.east(*moment), calendar::print(TIMESTAMP, self.local(*moment)));
-                let (offset, era) = (calendar::print_clock(east.unsigned_abs()), local.ends_with(" BC"));
-                let (sign, era) = (if east < 0 { '-' } else { '+' }, if era { " BC" } else { "" });
-                format!("{}{sign}{}{era}", local.trim_end_matches(" BC"), offset.trim_end_matches(":00")).into()
-            }
+            Value::Int(moment) if ty == TIMESTAMPTZ => print_timestamp(*moment, Some(self.east(*moment))).into(),
             Value::Text(text) if ty.element() == Some(TIMESTAMPTZ) => {
                 let mut array = Array::read(ty, text)?;
                 for value in array.values.iter_mut().filter(|value| !value.is_null()) {

@@ -23,7 +23,7 @@ use crate::tablet::format::{
     AppliedThrough, ProvisionalRecord, Raw, StoredOp, StoredVersion, StoredWrite, decode, encode,
 };
 use crate::tablet::keys::{self, KeyKind};
-use crate::tablet::store::{Space, Store};
+use crate::tablet::store::{Read, Space, Store};
 use crate::tablet::{ApplyBatch, Result, TabletError};
 use std::sync::Arc;
 

@@ -9,7 +9,7 @@ use crate::tablet::engine::parts::step::{Applying, Step};
 use crate::tablet::engine::parts::wal::WalTransaction;
 use crate::tablet::engine::state::TabletState;
 use crate::tablet::format::{Raw, StoredVersion, StoredWrite, decode, encode};
-use crate::tablet::store::{Space, Store};
+use crate::tablet::store::{Read, Space, Store};
 use crate::tablet::{Result, keys};
 
 impl<S: Store> TabletState<S> {

@@ -7,6 +7,7 @@ use crate::record::{
     SourceTabletId, TableId,
 };
 use crate::tablet::engine::parts::keyspace::put_one;
+use crate::tablet::engine::parts::row_cache::RowVersion;
 use crate::tablet::engine::parts::runs::missing;
 use crate::tablet::engine::parts::step::{Step, WalPosition};
 use crate::tablet::engine::parts::wal::WalTransaction;
@@ -132,6 +133,8 @@ impl<S: Store> TabletState<S> {
             let version = StoredVersion { position, row: (!write.op.deletes()).then_some(row), number: 0 };
             let key = keys::version(write.table, write.key.0, time, SourceTabletId::LOCAL);
             step.batch.put(Space::Versions, key, encode(&version)?);
+            let cached = RowVersion { time, row: version.row.map_or(&[][..], |row| row.0).into() };
+            step.local_rows.push(((write.table, write.key.0.into()), cached));
             self.local.count_version();
             if self.keeps_wal() {
                 self.wal.write(step, &self.schemas, WalTransaction::Local(time), write, Some(row))?;

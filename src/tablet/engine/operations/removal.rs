@@ -19,7 +19,7 @@ use crate::tablet::engine::parts::lookup::Lookup;
 use crate::tablet::engine::parts::step::{Applying, Step};
 use crate::tablet::engine::state::TabletState;
 use crate::tablet::format::{Owed, StoredVersion, StoredWrite, decode, encode};
-use crate::tablet::store::{Space, Store};
+use crate::tablet::store::{Read, Space, Store};
 use crate::tablet::{Result, keys};
 
 impl<S: Store> TabletState<S> {

@@ -18,7 +18,7 @@ use crate::tablet::engine::state::TabletState;
 use crate::tablet::format::{
     Raw, StoredOp, StoredVersion, StoredWrite, Unfilled, decode, decode_row, encode, encode_row,
 };
-use crate::tablet::store::{Space, Store};
+use crate::tablet::store::{Read, Space, Store};
 use crate::tablet::{Result, TabletError, keys};
 
 /// When the write of a note beside a copy was made, and of which row.

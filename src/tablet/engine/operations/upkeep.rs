@@ -13,6 +13,7 @@ impl<S: Store> TabletState<S> {
     /// About [`crate::limits::TIDY_LOOK_EVERY`] has passed.
     pub(crate) fn look_around(&mut self) -> Result {
         self.local.look();
+        self.store.pages.look();
         // Its WAL must not end in the middle of a transaction.
         if self.partly_applied.is_some() {
             return Ok(());

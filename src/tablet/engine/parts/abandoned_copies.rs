@@ -11,7 +11,7 @@ use crate::record::{HybridTime, LogPosition};
 use crate::tablet::Result;
 use crate::tablet::format::{StoredVersion, decode};
 use crate::tablet::keys::{self, VersionKey};
-use crate::tablet::store::{Space, Store, StoreBatch};
+use crate::tablet::store::{Read, Space, Store, StoreBatch};
 use std::collections::BTreeMap;
 
 /// Versions looked at for each row that the next attempt brings: by its end the sweep is through what is shown, what was left and

@@ -15,7 +15,7 @@ use crate::record::{HybridTime, SourceTabletId, TableId};
 use crate::tablet::Result;
 use crate::tablet::format::{StoredVersion, decode, encode};
 use crate::tablet::keys::{self, KeyKind};
-use crate::tablet::store::{Space, Store, StoreBatch};
+use crate::tablet::store::{Read, Space, Store, StoreBatch};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 

@@ -7,7 +7,7 @@ use super::shared::Shared;
 use crate::limits::CONFLICT_KEYS_MAX;
 use crate::record::{BranchId, Key, OpId, SourceTabletId, TableId};
 use crate::tablet::format::{Chunk, ProvisionalRecord, StoredOp, StoredWrite, decode};
-use crate::tablet::store::{Space, Store};
+use crate::tablet::store::{Read, Space, Store};
 use crate::tablet::{Result, keys};
 use rustc_hash::FxHashMap;
 use std::collections::hash_map::Entry;

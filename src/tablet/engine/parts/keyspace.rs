@@ -3,12 +3,12 @@
 use crate::limits::KEY_BYTES_MAX;
 use crate::record::{BranchId, Key, TableId, WriteOp};
 use crate::tablet::keys::{self, KeyKind, KeyReader, VersionKey};
-use crate::tablet::store::{Space, Store, StoreBatch, StoreScan};
+use crate::tablet::store::{Scanned, Space, Store, StoreBatch};
 use crate::tablet::{Result, TabletError};
 use rustc_hash::FxHasher;
 use std::hash::Hasher;
 
-pub(crate) fn scan<S: Store>(store: &S, kind: KeyKind) -> StoreScan<'_, S> {
+pub(crate) fn scan<S: Store>(store: &S, kind: KeyKind) -> impl Iterator<Item = Scanned<S>> {
     let (from, below) = kind.all();
     store.scan(kind.space(), &from, &below)
 }
@@ -28,6 +28,7 @@ pub(crate) fn branch_of(key: &[u8]) -> Option<BranchId> {
     KeyReader(key.get(1..)?).branch()
 }
 
+#[inline]
 pub(crate) fn version_key(key: &[u8]) -> Result<VersionKey<'_>> {
     VersionKey::parse(key).ok_or_else(|| damaged("version's"))
 }

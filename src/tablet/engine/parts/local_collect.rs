@@ -9,7 +9,7 @@ use crate::mvcc::{LocalFate, LocalRetention};
 use crate::record::{HybridTime, LocalHorizon, LogPosition, SourceTabletId, TableId};
 use crate::tablet::format::{StoredVersion, decode, encode};
 use crate::tablet::keys::{self, KeyKind, KeyReader};
-use crate::tablet::store::{Space, Store, StoreBatch};
+use crate::tablet::store::{Read, Space, Store, StoreBatch};
 use crate::tablet::{Result, Trimmed};
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ const STEP: (u64, usize) = (2_048, 1 << 20);
 /// Pinned versions of a key that are stepped over one by one before the first that may go is searched for.
 const STEPS_BEFORE_SEARCH: u64 = 16;
 /// A round runs at once when one in so many versions may be due.
-const WORTH_A_ROUND: u64 = 8;
+const WORTH_A_ROUND: u64 = 2;
 /// And for one in so many when all of them have aged.
 const WORTH_A_LATE_ROUND: u64 = 1_024;
 

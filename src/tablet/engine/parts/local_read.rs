@@ -4,18 +4,25 @@
 //! at [`HybridTime::MIN`]. Who comes to it has asked for a time that was collected.
 
 use super::keyspace::version_key;
+use super::page_cache::{Found, RowReader, Scan};
+use super::row_cache::{RowCache, RowVersion};
 use super::shared::Shared;
+use crate::coordinator::ReadPoint;
 use crate::limits::PAGE_BYTES;
 use crate::planted::{Bug, planted};
-use crate::record::{HybridTime, Key, PackedRow, PackedRows, SourceTabletId, TableId};
+use crate::record::{HybridTime, Key, LogPosition, PackedRow, PackedRows, SourceTabletId, TableId};
 use crate::tablet::format::{StoredVersion, decode};
 use crate::tablet::keys::{self, VersionKey};
 use crate::tablet::store::{Read, Space, Store};
-use crate::tablet::{KeyRange, LocalRead, LocalRows, Result, TabletError};
+use crate::tablet::{LocalRead, LocalRows, Result, TabletError};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 
 /// Versions of a key that are stepped over one by one before the next that matters is searched for.
 const STEPS_BEFORE_SEARCH: usize = 16;
+/// Keys that are read on the caller's task, and the room that is made for each.
+const CACHED_AT_ONCE: usize = 64;
+const USUAL_ROW_BYTES: usize = 192;
 
 /// What is not read any more. Changed by the worker *before* it drops a version.
 #[derive(Clone, Default, Debug)]
@@ -25,77 +32,113 @@ pub(crate) struct LocalKept {
     pub(crate) emptied: BTreeMap<TableId, HybridTime>,
 }
 
+impl LocalKept {
+    fn check(&self, table: TableId, at: HybridTime) -> Result {
+        match self.emptied.get(&table) {
+            Some(dropped) => Err(too_old(at, *dropped)),
+            None if at < self.from => Err(too_old(at, self.from)),
+            None => Ok(()),
+        }
+    }
+}
+
 /// The tablet has heard the log up to the read point's position.
-pub(crate) fn read<S: Store>(shared: &Shared<S>, LocalRead { table, at, rows }: &LocalRead) -> Result<PackedRows> {
-    // What was dropped before the view was taken lies below what is asked after it.
-    let view = shared.store.view();
-    let kept = shared.local_kept.read();
-    let dropped = kept.emptied.get(table).copied();
-    if dropped.is_some() || at.time < kept.from {
-        return Err(too_old(at.time, dropped.unwrap_or(kept.from)));
-    }
-    drop(kept);
-    let mut reader = LocalReader { view: &view, table: *table, at: at.time, page: PackedRows::default() };
+pub(crate) fn read<S: Store>(shared: &Shared<S>, &LocalRead { table, at, ref rows }: &LocalRead) -> Result<PackedRows> {
+    let open = || {
+        // What was dropped before the view was taken lies below what is asked after it.
+        let view = shared.store.view();
+        shared.local_kept.read().check(table, at.time).map(|()| LocalReader { view, table, at: at.time })
+    };
     match rows {
-        LocalRows::Keys { keys, whole } => keys.iter().try_for_each(|key| reader.key(key, *whole))?,
-        LocalRows::Range { range, max_rows, max_bytes } => reader.range(range, *max_rows, *max_bytes)?,
+        LocalRows::Keys { keys, whole } => {
+            let steps = shared.rows.lock().steps();
+            let (reader, mut page) = (open()?, PackedRows::default());
+            for key in keys {
+                let version = reader.version(&key.0, &shared.rows, steps)?;
+                version.inspect(|version| page.push(version.packed(key, *whole)));
+            }
+            Ok(page)
+        }
+        LocalRows::Range { range, max_rows: usize::MAX, max_bytes }
+            if range.from.0.is_empty() && range.below.is_none() =>
+        {
+            let at = ReadPoint { position: LogPosition(0), ..at };
+            let after = range.after.as_ref().map_or(&[][..], |after| &after.0);
+            shared.store.pages.read(
+                &Scan { table, at, truncations: shared.truncations() },
+                after,
+                PAGE_BYTES.min(*max_bytes),
+                open,
+            )
+        }
+        LocalRows::Range { range, max_rows, max_bytes } => {
+            let first = || keys::before_rows(table, &range.from.0);
+            let from = range.after.as_ref().map_or_else(first, |after| keys::past_row(table, &after.0));
+            let end = || keys::table_versions(table).1;
+            let below = range.below.as_ref().map_or_else(end, |below| keys::before_rows(table, &below.0));
+            let mut found = Found { max_rows: *max_rows, ..Found::up_to(PAGE_BYTES.min(*max_bytes)) };
+            open()?.rows(from, &below, &mut found).map(|()| found.rows)
+        }
     }
-    Ok(reader.page)
+}
+
+/// As [`read`], where the row cache has all of it. It does not block.
+pub(crate) fn cached<S>(shared: &Shared<S>, LocalRead { table, at, rows }: &LocalRead) -> Option<PackedRows> {
+    let LocalRows::Keys { keys, whole } = rows else { return None };
+    shared.local_kept.read().check(*table, at.time).ok().filter(|()| keys.len() <= CACHED_AT_ONCE)?;
+    let (cache, mut page) = (shared.rows.lock(), PackedRows::with_capacity(keys.len(), keys.len() * USUAL_ROW_BYTES));
+    for key in keys {
+        page.push(cache.get(*table, &key.0).filter(|newest| newest.time <= at.time)?.packed(key, *whole));
+    }
+    Some(page)
 }
 
 fn too_old(asked: HybridTime, kept: HybridTime) -> TabletError {
     TabletError::TooOld { asked: asked.to_string(), kept: kept.to_string() }
 }
 
-struct LocalReader<'a, V> {
-    view: &'a V,
-    table: TableId,
-    at: HybridTime,
-    page: PackedRows,
+impl RowVersion {
+    fn packed<'a>(&'a self, key: &'a Key, whole: bool) -> PackedRow<'a> {
+        // Whether there is a row is all that a writer asks.
+        let row = if whole || self.row.is_empty() { &self.row[..] } else { &[0, 0] };
+        PackedRow { key: &key.0, row, time: self.time }
+    }
 }
 
-impl<V: Read> LocalReader<'_, V> {
-    fn key(&mut self, key: &Key, whole: bool) -> Result {
-        let (from, below) = keys::row_versions(self.table, &key.0, self.at);
-        let Some(entry) = self.view.scan(Space::Versions, &from, &below).next() else { return Ok(()) };
-        let (stored, value) = entry?;
-        let time = version_key(stored.as_ref())?.time;
-        // Whether there is a row is all that a writer asks.
-        let row = self.row(&key.0, time, value.as_ref())?.map(|row| if whole { row } else { &[0, 0][..] });
-        self.page.push(PackedRow { key: &key.0, row: row.unwrap_or_default(), time });
-        Ok(())
-    }
+struct LocalReader<V> {
+    view: V,
+    table: TableId,
+    at: HybridTime,
+}
 
-    fn range(&mut self, range: &KeyRange, max_rows: usize, max_bytes: usize) -> Result {
-        let (view, table, max_bytes) = (self.view, self.table, max_bytes.min(PAGE_BYTES));
-        let first = || keys::before_rows(table, &range.from.0);
-        let mut from = range.after.as_ref().map_or_else(first, |after| keys::past_row(table, &after.0));
-        let end = || keys::table_versions(table).1;
-        let below = range.below.as_ref().map_or_else(end, |below| keys::before_rows(table, &below.0));
+impl<V: Read> RowReader for LocalReader<V> {
+    fn rows(&self, mut from: Vec<u8>, below: &[u8], found: &mut Found) -> Result {
         // The version that was shown last: older ones of its key follow it.
         let mut shown: Option<V::Slice> = None;
         'search: loop {
             let mut steps = 0;
-            for entry in view.scan(Space::Versions, &from, &below) {
+            for entry in self.view.scan(Space::Versions, &from, below) {
                 let (key, value) = entry?;
                 let VersionKey { row, time, .. } = version_key(key.as_ref())?;
                 let is_older =
                     shown.as_ref().is_some_and(|shown| VersionKey::are_of_one_row(shown.as_ref(), key.as_ref()));
+                if time > self.at {
+                    found.changed.add(row);
+                }
                 if is_older || time > self.at {
                     steps += 1;
                     if steps > STEPS_BEFORE_SEARCH {
                         from = match is_older {
-                            true => keys::past_row(table, row),
-                            false => keys::version(table, row, self.at, SourceTabletId(0)),
+                            true => keys::past_row(self.table, row),
+                            false => keys::version(self.table, row, self.at, SourceTabletId(0)),
                         };
                         continue 'search;
                     }
                     continue;
                 }
                 if let Some(bytes) = self.row(row, time, value.as_ref())? {
-                    self.page.push(PackedRow { key: row, row: bytes, time });
-                    if self.page.len() >= max_rows || self.page.bytes() >= max_bytes {
-                        self.page.more = true;
+                    found.rows.push(PackedRow { key: row, row: bytes, time });
+                    if found.is_full() {
                         return Ok(());
                     }
                 }
@@ -103,6 +146,32 @@ impl<V: Read> LocalReader<'_, V> {
             }
             return Ok(());
         }
+    }
+}
+
+impl<V: Read> LocalReader<V> {
+    /// The version that a key shows. `steps` are the cache's before the view was taken.
+    fn version(&self, key: &[u8], cache: &Mutex<RowCache>, steps: u64) -> Result<Option<RowVersion>> {
+        let cached = cache.lock().get(self.table, key).cloned();
+        let newest = match cached {
+            Some(newest) => Some(newest),
+            None => self.version_at(key, HybridTime::MAX)?.inspect(|newest| {
+                cache.lock().found(steps, (self.table, key.into()), newest.clone());
+            }),
+        };
+        if newest.as_ref().is_some_and(|newest| newest.time > self.at) {
+            self.version_at(key, self.at)
+        } else {
+            Ok(newest)
+        }
+    }
+
+    fn version_at(&self, key: &[u8], at: HybridTime) -> Result<Option<RowVersion>> {
+        let (from, below) = keys::row_versions(self.table, key, at);
+        let Some(entry) = self.view.scan(Space::Versions, &from, &below).next() else { return Ok(None) };
+        let (stored, value) = entry?;
+        let time = version_key(stored.as_ref())?.time;
+        Ok(Some(RowVersion { time, row: self.row(key, time, value.as_ref())?.unwrap_or_default().into() }))
     }
 
     /// The row of the version that a key shows; `None` for a delete.

@@ -11,7 +11,7 @@ use crate::record::{HybridTime, LogPosition, SourceTabletId, TableId};
 use crate::tablet::Result;
 use crate::tablet::format::{StoredVersion, decode};
 use crate::tablet::keys::{self, VersionKey};
-use crate::tablet::store::{Space, Store};
+use crate::tablet::store::{Read, Space, Store};
 
 /// What counts as an earlier row while a copy is on its way.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

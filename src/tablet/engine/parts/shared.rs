@@ -5,22 +5,25 @@ use super::copies::part_of;
 use super::histories::Histories;
 use super::keyspace::{damaged, scan};
 use super::local_read::LocalKept;
+use super::row_cache::RowCache;
 use super::runs::{Runs, StoredRecord, missing, record_in_run};
 use super::wal::WalEnds;
+use super::watched::Watched;
 use crate::coordinator::ReadPoint;
 use crate::mvcc::{SwitchAt, Truncation, Truncations};
 use crate::record::{BranchId, HybridTime, LogPosition, ReplicaTabletId};
 use crate::tablet::Result;
 use crate::tablet::format::{ProvisionalRecord, StoredSwitch, StoredWrite, decode};
 use crate::tablet::keys::{self, KeyKind};
-use crate::tablet::store::{Space, Store};
+use crate::tablet::store::{Read, Space, Store};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
 
 /// What readers share with the worker.
 pub(crate) struct Shared<S> {
-    pub(crate) store: S,
+    pub(crate) store: Watched<S>,
+    pub(crate) rows: Mutex<RowCache>,
     /// The tablet has heard the log up to here. Set by the worker, waited for by readers.
     pub(crate) heard: watch::Sender<LogPosition>,
     /// How far the tablet's own WAL is.
@@ -74,7 +77,8 @@ impl<S> Shared<S> {
 
 impl<S: Store> Shared<S> {
     pub(crate) fn recover(
-        store: &S,
+        store: &Watched<S>,
+        rows: RowCache,
         heard: LogPosition,
         wal: watch::Sender<WalEnds>,
         histories: Histories,
@@ -85,6 +89,7 @@ impl<S: Store> Shared<S> {
         let (position, time) = kept.unwrap_or((LogPosition(0), HybridTime::MIN));
         Ok(Self {
             store: store.clone(),
+            rows: Mutex::new(rows),
             heard: watch::Sender::new(heard),
             wal,
             histories,

@@ -1,5 +1,6 @@
 //! What is written in one atomic step, and the transaction that it is part of.
 
+use super::row_cache::{RowKey, RowVersion};
 use crate::mvcc::{SwitchAt, Truncation};
 use crate::record::{BranchId, HybridTime, LogPosition, OpId, SourceTabletId, TableId, TransactionId};
 use crate::tablet::store::StoreBatch;
@@ -17,6 +18,8 @@ pub(crate) struct Step {
     pub(crate) wal_end: Option<WalPosition>,
     /// The time of the last local commit that it makes whole.
     pub(crate) local_applied: Option<HybridTime>,
+    /// Its versions of tables of one's own.
+    pub(crate) local_rows: Vec<(RowKey, RowVersion)>,
     /// The branches that are being applied, if what they do depends on what is there. Whoever finds them after a crash must
     /// know that a part of them was written.
     pub(crate) part_of: Vec<BranchId>,

@@ -16,7 +16,7 @@ use crate::tablet::engine::parts::step::{Applying, FillContext, Step};
 use crate::tablet::engine::state::TabletState;
 use crate::tablet::engine::worker::AnswerWhen;
 use crate::tablet::keys::{self, VersionKey};
-use crate::tablet::store::{Space, Store};
+use crate::tablet::store::{Read, Space, Store};
 use crate::tablet::{ReadPage, ReadRequest, Result};
 use std::sync::Arc;
 

@@ -7,7 +7,7 @@ use crate::tablet::engine::handle::Engine;
 use crate::tablet::engine::parts::chunks::StreamedTransaction;
 use crate::tablet::engine::worker::AnswerWhen;
 use crate::tablet::format::{Chunk, ProvisionalRecord, decode};
-use crate::tablet::store::{Space, Store};
+use crate::tablet::store::{Read, Space, Store};
 use crate::tablet::{Result, keys};
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -18,7 +18,7 @@ use crate::mvcc::SwitchAt;
 use crate::record::{BranchId, Epoch, LogPosition, SourceTabletId, TableSchema};
 use crate::tablet::format::{AppliedThrough, Chunk, ProvisionalRecord, StoredWrite, decode, encode};
 use crate::tablet::keys::{self, KeyKind};
-use crate::tablet::store::{Space, Store};
+use crate::tablet::store::{Read, Space, Store};
 use crate::tablet::{Result, TabletError};
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,13 +1,11 @@
 //! PostgreSQL's types: a value in any usual spelling becomes the text that PostgreSQL would print, and bytes that sort as it does.
 
-mod array;
-mod json;
-mod number;
-mod text;
-mod time;
-
+use super::sort_bytes::{self, SortBytes};
 use super::{LocalError, Reason};
-use smallvec::SmallVec;
+use crate::limits::{ARRAY_ELEMENTS_MAX, LOCAL_ROW_BYTES_MAX};
+use crate::pg_text::array::TextArray;
+use crate::pg_text::interval::Interval;
+use crate::pg_text::{Misfit, calendar, decimal, float, json, scalar};
 use std::borrow::Cow;
 use std::fmt;
 
@@ -15,8 +13,6 @@ use std::fmt;
 const QUOTED: usize = 64;
 /// The longest `varchar` and the highest precision of `numeric`, as in PostgreSQL.
 const MODIFIER_MAX: (u32, u32) = (10 << 20, 1_000);
-
-pub(super) type SortBytes = SmallVec<[u8; 32]>;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Scalar {
@@ -37,12 +33,13 @@ enum Scalar {
     Time,
     Timestamp,
     TimestampTz,
+    Interval,
     Json,
     Jsonb,
 }
 
 /// Each type's own name first, then what SQL calls it.
-const NAMES: [(Scalar, &[&str]); 18] = [
+const NAMES: [(Scalar, &[&str]); 19] = [
     (Scalar::Bool, &["bool", "boolean"]),
     (Scalar::Int2, &["int2", "smallint"]),
     (Scalar::Int4, &["int4", "integer", "int"]),
@@ -59,22 +56,14 @@ const NAMES: [(Scalar, &[&str]); 18] = [
     (Scalar::Time, &["time", "time without time zone"]),
     (Scalar::Timestamp, &["timestamp", "timestamp without time zone"]),
     (Scalar::TimestampTz, &["timestamptz", "timestamp with time zone"]),
+    (Scalar::Interval, &["interval"]),
     (Scalar::Json, &["json"]),
     (Scalar::Jsonb, &["jsonb"]),
 ];
 
-/// Why a text is no value of a type.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Misfit {
-    Syntax,
-    Range,
-    Length,
-}
-
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ColumnType {
     scalar: Scalar,
-    /// Of one dimension.
     is_array: bool,
 }
 
@@ -96,7 +85,7 @@ impl ColumnType {
 
     #[must_use]
     pub fn has_order(self) -> bool {
-        !self.is_array && !matches!(self.scalar, Scalar::Json | Scalar::Jsonb)
+        !self.is_array && !matches!(self.scalar, Scalar::Interval | Scalar::Json | Scalar::Jsonb)
     }
 
     /// In a key, equal values also get equal texts: `1.50` is `1.5` there, and `-0` is `0`.
@@ -107,11 +96,13 @@ impl ColumnType {
         let text = std::str::from_utf8(value).ok().filter(|text| !text.contains('\0'));
         let text = text.ok_or_else(|| Reason::BadValue.error("a value is not UTF-8, or has a zero byte"))?;
         let canonical = match self.is_array {
-            true => array::canonical(text, |element| self.scalar.canonical(element, false)).map(Cow::Owned),
+            true => self.scalar.canonical_array(text).map(Cow::Owned),
             false => self.scalar.canonical(text, is_key),
         };
         canonical.map_err(|misfit| match misfit {
-            Misfit::Syntax => Reason::BadValue.error(format!("invalid input syntax for type {self}: {}", quoted(text))),
+            Misfit::Syntax | Misfit::ZeroByte => {
+                Reason::BadValue.error(format!("invalid input syntax for type {self}: {}", quoted(text)))
+            }
             Misfit::Range => {
                 Reason::OutOfRange.error(format!("value {} is out of range for type {self}", quoted(text)))
             }
@@ -119,12 +110,12 @@ impl ColumnType {
         })
     }
 
-    /// Of a canonical text. They decide where rows live, so they never change.
+    /// Of a canonical text.
     pub(super) fn sort_bytes(self, text: &str) -> SortBytes {
         match self.scalar {
-            Scalar::Int2 | Scalar::Int4 | Scalar::Int8 => number::sorted_integer(text.parse().unwrap_or_default()),
-            Scalar::Float4 | Scalar::Float8 | Scalar::Numeric(_) => number::sorted_decimal(text),
-            Scalar::Date | Scalar::Timestamp | Scalar::TimestampTz => time::sorted(text),
+            Scalar::Int2 | Scalar::Int4 | Scalar::Int8 => sort_bytes::integer(text.parse().unwrap_or_default()),
+            Scalar::Float4 | Scalar::Float8 | Scalar::Numeric(_) => sort_bytes::decimal(text),
+            Scalar::Date | Scalar::Timestamp | Scalar::TimestampTz => sort_bytes::moment(text),
             Scalar::Char(_) => text.trim_end_matches(' ').as_bytes().into(),
             _ => text.as_bytes().into(),
         }
@@ -157,26 +148,57 @@ impl Scalar {
     }
 
     fn canonical(self, text: &str, is_key: bool) -> Result<Cow<'_, str>, Misfit> {
-        let trimmed = text.trim_ascii();
         Ok(match self {
             Self::Text | Self::Varchar(None) => text.into(),
-            Self::Varchar(Some(most)) => text::at_most(text, most)?.into(),
-            Self::Char(width) => text::padded(text, width)?.into(),
-            Self::Bool => text::boolean(trimmed)?.into(),
-            Self::Bytea => text::bytea(text)?.into(),
-            Self::Uuid => text::uuid(text)?.into(),
-            Self::Int2 => number::integer(trimmed, i16::MAX.into())?,
-            Self::Int4 => number::integer(trimmed, i32::MAX.into())?,
-            Self::Int8 => number::integer(trimmed, i64::MAX)?,
-            Self::Float4 | Self::Float8 => number::float(trimmed, self == Self::Float4, is_key)?.into(),
-            Self::Numeric(modifier) => number::numeric(trimmed, modifier, is_key)?.into(),
-            Self::Date => time::date(trimmed)?.into(),
-            Self::Time => time::time(trimmed)?.into(),
-            Self::Timestamp | Self::TimestampTz => time::timestamp(trimmed, self == Self::TimestampTz)?.into(),
-            Self::Json => json::checked(text)?.into(),
-            Self::Jsonb => json::canonical(text)?.into(),
+            Self::Varchar(Some(most)) => scalar::at_most(text, most)?.into(),
+            Self::Char(width) => scalar::padded(text, width)?.into(),
+            Self::Bool => if scalar::boolean(text)? { "t" } else { "f" }.into(),
+            Self::Bytea => scalar::print_bytea(&scalar::bytea(text)?).into(),
+            Self::Uuid => scalar::print_uuid(scalar::uuid(text)?).into(),
+            Self::Int2 => integer(text.trim_ascii(), i16::MAX.into())?,
+            Self::Int4 => integer(text.trim_ascii(), i32::MAX.into())?,
+            Self::Int8 => integer(text.trim_ascii(), i64::MAX)?,
+            Self::Float4 | Self::Float8 => {
+                let number = float::read(text, self == Self::Float4)?;
+                float::print(if is_key && number == 0.0 { 0.0 } else { number }, self == Self::Float4).into()
+            }
+            Self::Numeric(modifier) => decimal::canonical(text.trim_ascii(), modifier, is_key)?.into(),
+            Self::Date => with_order(calendar::print_date(calendar::date(text)?), is_key)?,
+            Self::Time => calendar::print_clock(calendar::time(text)?.0.unsigned_abs()).into(),
+            Self::Timestamp | Self::TimestampTz => {
+                let has_zone = self == Self::TimestampTz;
+                let (moment, _) = calendar::timestamp(text, has_zone)?;
+                with_order(calendar::print_timestamp(moment, has_zone.then_some(0)), is_key)?
+            }
+            Self::Interval => Interval::read(text)?.to_string().into(),
+            Self::Json => {
+                serde_json::from_str::<&serde_json::value::RawValue>(text).map(|_| text).or(Err(Misfit::Syntax))?.into()
+            }
+            Self::Jsonb => json::canonical(text, false, LOCAL_ROW_BYTES_MAX)?.into(),
         })
     }
+
+    fn canonical_array(self, text: &str) -> Result<String, Misfit> {
+        let (mut array, mut room) = (TextArray::read(text, ARRAY_ELEMENTS_MAX)?, LOCAL_ROW_BYTES_MAX);
+        for element in array.elements.iter_mut().flatten() {
+            *element = self.canonical(element, false)?.into_owned();
+            room = room.checked_sub(element.len()).ok_or(Misfit::Length)?;
+        }
+        Ok(array.print())
+    }
+}
+
+fn integer(text: &str, most: i64) -> Result<Cow<'_, str>, Misfit> {
+    let number =
+        Some(scalar::integer(text)?).filter(|number| (-most - 1..=most).contains(number)).ok_or(Misfit::Range)?;
+    let is_printed = !text.starts_with(['+', '0']) && !text.starts_with("-0");
+    Ok(if is_printed { text.into() } else { number.to_string().into() })
+}
+
+/// In a key a moment lies in the years that [`sort_bytes::moment`] orders.
+fn with_order(printed: String, is_key: bool) -> Result<Cow<'static, str>, Misfit> {
+    let is_outside = printed.ends_with("BC") || printed.find('-').is_some_and(|year_digits| year_digits > 4);
+    if is_key && is_outside { Err(Misfit::Range) } else { Ok(printed.into()) }
 }
 
 impl fmt::Display for ColumnType {

@@ -1,0 +1,130 @@
+//! `interval`, in PostgreSQL's own style.
+
+use super::Misfit;
+use super::calendar::{self, DAY, HOUR, MINUTE, SECOND};
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Interval {
+    pub months: i32,
+    pub days: i32,
+    pub micros: i64,
+}
+
+/// The name in the singular that a unit of time has in `extract`, from any of its spellings.
+#[must_use]
+pub fn unit(word: &str) -> String {
+    let word = word.to_ascii_lowercase();
+    match word.as_str() {
+        "us" | "usec" | "usecs" | "microseconds" => "microsecond",
+        "ms" | "msec" | "msecs" | "milliseconds" => "millisecond",
+        "s" | "sec" | "secs" | "seconds" => "second",
+        "m" | "min" | "mins" | "minutes" => "minute",
+        "h" | "hr" | "hrs" | "hours" => "hour",
+        "d" | "days" => "day",
+        "w" | "weeks" => "week",
+        "mon" | "mons" | "months" => "month",
+        "y" | "yr" | "yrs" | "years" => "year",
+        "decades" => "decade",
+        "centuries" => "century",
+        "millennia" => "millennium",
+        other => other,
+    }
+    .to_owned()
+}
+
+/// Of the units that are always as long.
+#[must_use]
+pub fn micros_of(unit: &str) -> Option<i64> {
+    let lengths = [("microsecond", 1), ("millisecond", 1_000), ("second", SECOND), ("minute", MINUTE), ("hour", HOUR)];
+    lengths.iter().find(|(name, _)| *name == unit).map(|(_, micros)| *micros)
+}
+
+impl Interval {
+    /// Of months, days and microseconds.
+    #[must_use]
+    pub fn checked([months, days, micros]: [i128; 3]) -> Option<Self> {
+        Some(Self { months: months.try_into().ok()?, days: days.try_into().ok()?, micros: micros.try_into().ok()? })
+    }
+
+    pub fn read(text: &str) -> Result<Self, Misfit> {
+        Self::checked(parts(&text.to_ascii_lowercase()).ok_or(Misfit::Syntax)?).ok_or(Misfit::Range)
+    }
+}
+
+fn parts(text: &str) -> Option<[i128; 3]> {
+    let text = text.trim_ascii();
+    let (text, sign) = text.strip_suffix(" ago").map_or((text, 1), |text| (text, -1));
+    let mut rest = text.strip_prefix('@').unwrap_or(text).trim_ascii_start();
+    let (mut sum, mut units) = ([0; 3], Vec::new());
+    while !rest.is_empty() {
+        let (number, tail) = rest.split_at(rest.find(|it| !"+-.:0123456789".contains(it)).unwrap_or(rest.len()));
+        let tail = tail.trim_ascii_start();
+        let (word, tail) = tail.split_at(tail.bytes().take_while(u8::is_ascii_alphabetic).count());
+        rest = tail.trim_ascii_start();
+        let (unit, amounts) = match (number.contains(':'), word) {
+            (true, "") => ("hour".to_owned(), [0, 0, read_clock(number)?]),
+            (false, "") if rest.is_empty() => ("second".to_owned(), read_amount(number, "second")?),
+            (false, "") if rest.contains(':') => ("day".to_owned(), read_amount(number, "day")?),
+            _ => (unit(word), read_amount(number, &unit(word))?),
+        };
+        if units.contains(&unit) {
+            return None;
+        }
+        units.push(unit);
+        sum = [0, 1, 2].map(|index| sum[index] + amounts[index] * sign);
+    }
+    (!units.is_empty()).then_some(sum)
+}
+
+fn read_clock(text: &str) -> Option<i128> {
+    let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
+    let mut fields = unsigned.splitn(3, ':');
+    let (hours, minutes) = (fields.next()?.parse::<u64>().ok()?, fields.next()?.parse::<u8>().ok()?);
+    let [_, _, seconds] = read_amount(fields.next().unwrap_or("0"), "second")?;
+    let micros = (i128::from(hours) * 60 + i128::from(minutes)) * i128::from(MINUTE) + seconds;
+    (minutes < 60 && (0..=i128::from(MINUTE)).contains(&seconds)).then_some(if text.starts_with('-') {
+        -micros
+    } else {
+        micros
+    })
+}
+
+fn read_amount(number: &str, unit: &str) -> Option<[i128; 3]> {
+    let sign = number.parse::<f64>().ok()?.signum();
+    let (whole, fraction) = number.trim_start_matches(['+', '-']).split_once('.').unwrap_or((number, ""));
+    let whole = if whole.is_empty() { 0 } else { i128::from(whole.parse::<i64>().ok()?).abs() * sign as i128 };
+    let fraction = format!("0.{fraction}").parse::<f64>().ok()? * sign;
+    let rounded = |factor: i64| (fraction * factor as f64).round_ties_even() as i128;
+    let in_days = |days: f64| (days as i128, (days.fract() * DAY as f64).round_ties_even() as i128);
+    let in_months = |months: i64| Some([whole * i128::from(months) + rounded(months), 0, 0]);
+    let (months, days, (more_days, micros)) = match unit {
+        "millennium" => return in_months(12_000),
+        "century" => return in_months(1_200),
+        "decade" => return in_months(120),
+        "year" => return in_months(12),
+        "month" => (whole, 0, in_days(fraction * 30.0)),
+        "week" => (0, whole * 7, in_days(fraction * 7.0)),
+        "day" => (0, whole, in_days(fraction)),
+        _ => return micros_of(unit).map(|micros| [0, 0, whole * i128::from(micros) + rounded(micros)]),
+    };
+    Some([months, days + more_days, micros])
+}
+
+impl std::fmt::Display for Interval {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (mut parts, mut follows_negative) = (Vec::new(), false);
+        for (amount, unit) in [(self.months / 12, "year"), (self.months % 12, "mon"), (self.days, "day")] {
+            if amount != 0 {
+                let sign = if follows_negative && amount > 0 { "+" } else { "" };
+                parts.push(format!("{sign}{amount} {unit}{}", if amount == 1 { "" } else { "s" }));
+                follows_negative = amount < 0;
+            }
+        }
+        if parts.is_empty() || self.micros != 0 {
+            let plus = if follows_negative { "+" } else { "" };
+            let sign = if self.micros < 0 { "-" } else { plus };
+            parts.push(format!("{sign}{}", calendar::print_clock(self.micros.unsigned_abs())));
+        }
+        out.write_str(&parts.join(" "))
+    }
+}

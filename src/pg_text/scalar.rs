@@ -1,0 +1,82 @@
+//! Integers, `bool`, `bytea`, `uuid`, and texts with a length.
+
+use super::Misfit;
+use std::num::IntErrorKind;
+
+#[inline]
+pub fn integer(text: &str) -> Result<i64, Misfit> {
+    text.trim_ascii().parse::<i64>().map_err(|error| match error.kind() {
+        IntErrorKind::PosOverflow | IntErrorKind::NegOverflow => Misfit::Range,
+        _ => Misfit::Syntax,
+    })
+}
+
+pub fn boolean(text: &str) -> Result<bool, Misfit> {
+    let text = text.trim_ascii().to_ascii_lowercase();
+    let begins = |words: [&str; 4]| words.iter().any(|word| word.starts_with(&text));
+    match (begins(["true", "yes", "on", "1"]), begins(["false", "no", "off", "0"])) {
+        (is_true, is_false) if is_true != is_false => Ok(is_true),
+        _ => Err(Misfit::Syntax),
+    }
+}
+
+/// Spaces beyond the length are cut off, as SQL wants it.
+pub fn at_most(text: &str, characters: u32) -> Result<&str, Misfit> {
+    let end = text.char_indices().nth(characters as usize).map_or(text.len(), |(end, _)| end);
+    if text[end..].bytes().all(|byte| byte == b' ') { Ok(&text[..end]) } else { Err(Misfit::Length) }
+}
+
+pub fn padded(text: &str, characters: u32) -> Result<String, Misfit> {
+    let text = at_most(text, characters)?;
+    Ok([text, &" ".repeat(characters as usize - text.chars().count())].concat())
+}
+
+#[must_use]
+pub fn hex(bytes: &[u8]) -> String {
+    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
+}
+
+#[must_use]
+pub fn from_hex(text: &str) -> Option<Vec<u8>> {
+    let digit = |byte: &u8| char::from(*byte).to_digit(16);
+    text.as_bytes().chunks(2).map(|pair| Some((digit(pair.first()?)? << 4 | digit(pair.get(1)?)?) as u8)).collect()
+}
+
+/// From the hex form or the escape form.
+pub fn bytea(text: &str) -> Result<Vec<u8>, Misfit> {
+    if let Some(digits) = text.strip_prefix("\\x") {
+        let parts = digits.split_ascii_whitespace().map(from_hex).collect::<Option<Vec<_>>>();
+        return parts.map(|parts| parts.concat()).ok_or(Misfit::Syntax);
+    }
+    let (mut bytes, mut rest) = (Vec::new(), text.as_bytes());
+    loop {
+        let (byte, taken) = match *rest {
+            [] => return Ok(bytes),
+            [b'\\', b'\\', ..] => (b'\\', 2),
+            [b'\\', a @ b'0'..=b'3', b @ b'0'..=b'7', c @ b'0'..=b'7', ..] => ((a & 7) << 6 | (b & 7) << 3 | c & 7, 4),
+            [b'\\', ..] => return Err(Misfit::Syntax),
+            [byte, ..] => (byte, 1),
+        };
+        bytes.push(byte);
+        rest = &rest[taken..];
+    }
+}
+
+#[must_use]
+pub fn print_bytea(bytes: &[u8]) -> String {
+    format!("\\x{}", hex(bytes))
+}
+
+/// With or without braces, and with a hyphen after any four digits.
+pub fn uuid(text: &str) -> Result<[u8; 16], Misfit> {
+    let inner = text.strip_prefix('{').and_then(|text| text.strip_suffix('}')).unwrap_or(text);
+    let is_grouped = inner.split('-').all(|group| !group.is_empty() && group.len().is_multiple_of(4));
+    let bytes = from_hex(&inner.replace('-', "")).filter(|_| is_grouped);
+    bytes.and_then(|bytes| bytes.try_into().ok()).ok_or(Misfit::Syntax)
+}
+
+#[must_use]
+pub fn print_uuid(bytes: [u8; 16]) -> String {
+    [0..4, 4..6, 6..8, 8..10, 10..16].map(|part| hex(&bytes[part])).join("-")
+}
