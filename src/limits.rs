@@ -44,6 +44,10 @@ pub const CONSOLE_STATEMENT_BYTES_MAX: usize = 1 << 20;
 pub const CONSOLE_STATEMENTS_MAX: usize = 65_536;
 /// Prepared statements of one session. Drivers keep a few hundred.
 pub const CONSOLE_PREPARED_MAX: usize = 4_096;
+/// Savepoints that a transaction can return to: older ones are forgotten.
+pub const CONSOLE_SAVEPOINTS_MAX: usize = 1_024;
+/// Values of a `COPY FROM`, and bytes of them, that one `INSERT` writes.
+pub const CONSOLE_COPY_BATCH: (usize, usize) = (4_096, 1 << 20);
 /// Cursors and portals of one session. Each may hold a running query.
 pub const CONSOLE_PORTALS_MAX: usize = 256;
 /// Bytes of the texts of a session's prepared statements, and of the texts and parameters of its portals.

@@ -2,6 +2,7 @@
 
 use super::error::Result;
 use crate::admin::scan::ScanAt;
+pub use crate::local::Savepoint;
 use crate::record::{HybridTime, Key, TableId};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -134,8 +135,14 @@ pub trait Transaction: Send + Sync {
     /// as PostgreSQL prints them.
     async fn get(&self, table: &Table, key: &[Bytes]) -> Result<Option<(Key, Values)>>;
 
-    /// After an error the transaction can only be rolled back. 40001 is a conflict.
+    /// All of them, or none. 40001 is a conflict, which ends the transaction.
     async fn write(&self, table: &Table, changes: Vec<Change>) -> Result;
+
+    fn savepoint(&self) -> Savepoint;
+
+    /// Takes back the writes after a savepoint. The transaction goes on as the answer: a cancelled statement that still holds this one
+    /// writes nothing any more.
+    async fn roll_back_to(&self, savepoint: Savepoint) -> Result<Arc<dyn Transaction>>;
 
     async fn commit(&self) -> Result;
 }

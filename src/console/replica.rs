@@ -3,7 +3,7 @@
 //! A table of one's own always has a key. One that SQL creates without gets a last column for it, which nobody sees here.
 
 use super::database::{
-    Change, Database, Page, Pages, RowChange, Table, TableColumn, TextColumn, Transaction, Update, Values,
+    Change, Database, Page, Pages, RowChange, Savepoint, Table, TableColumn, TextColumn, Transaction, Update, Values,
 };
 use super::error::{Result, SqlError};
 use crate::admin::Inspect;
@@ -116,7 +116,7 @@ impl Database for Replica {
     }
 
     fn begin(&self, at: ScanAt) -> Result<Arc<dyn Transaction>> {
-        Ok(Arc::new(ReplicaTransaction { transaction: self.0.begin(at)?, has_written: AtomicBool::new(false) }))
+        Ok(ReplicaTransaction::of(self.0.begin(at)?, false))
     }
 
     async fn create_table(&self, name: &str, columns: Vec<TableColumn>) -> Result {
@@ -178,9 +178,15 @@ impl Database for Replica {
 struct ReplicaTransaction {
     transaction: Arc<LocalTransaction>,
     has_written: AtomicBool,
+    /// Held by a write. True once another stands for the transaction.
+    is_replaced: tokio::sync::Mutex<bool>,
 }
 
 impl ReplicaTransaction {
+    fn of(transaction: Arc<LocalTransaction>, has_written: bool) -> Arc<dyn Transaction> {
+        Arc::new(Self { transaction, has_written: has_written.into(), is_replaced: false.into() })
+    }
+
     /// The table, unless its columns have changed since the statement was planned.
     fn table(&self, table: &Table) -> Result<AnyTable> {
         let found = self.transaction.table_numbered(&full_name(table), table.id)?;
@@ -294,8 +300,25 @@ impl Transaction for ReplicaTransaction {
     async fn write(&self, table: &Table, changes: Vec<Change>) -> Result {
         let table = self.table(table)?;
         let changes = local_changes(table.writable()?, changes)?;
+        let is_replaced = self.is_replaced.lock().await;
+        if *is_replaced {
+            return Err(SqlError::new("57014", "the statement was cancelled"));
+        }
         self.has_written.fetch_or(!changes.is_empty(), Relaxed);
         Ok(self.transaction.write(&table, &changes).await?)
+    }
+
+    fn savepoint(&self) -> Savepoint {
+        self.transaction.savepoint()
+    }
+
+    async fn roll_back_to(&self, savepoint: Savepoint) -> Result<Arc<dyn Transaction>> {
+        *self.is_replaced.lock().await = true;
+        let has_written = self.has_written.load(Relaxed);
+        if has_written {
+            self.transaction.roll_back_to(savepoint).await?;
+        }
+        Ok(Self::of(Arc::clone(&self.transaction), has_written))
     }
 
     async fn commit(&self) -> Result {

@@ -56,4 +56,4 @@ pub use error::{LocalError, Reason};
 pub use ids::Moment;
 pub use ledger::{Claimed, Conflicting, Ledger, Lookup, Ticket};
 pub use shape::{Shape, Values};
-pub use writes::{Pending, TableWrites, Writes};
+pub use writes::{Pending, Savepoint, TableWrites, Writes};

@@ -13,7 +13,13 @@ use std::sync::Arc;
 pub struct Pending {
     pub row: ByteView,
     pub deletes: bool,
+    /// The last savepoint before it.
+    after: Savepoint,
 }
+
+/// A place among a transaction's writes. The default is their beginning.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub struct Savepoint(u32);
 
 impl Pending {
     /// What a reader sees.
@@ -30,6 +36,11 @@ pub type TableWrites = Arc<BTreeMap<ByteView, Pending>>;
 pub struct Writes {
     tables: SmallVec<[(Arc<Shape>, TableWrites); 2]>,
     bytes: usize,
+    last_savepoint: Savepoint,
+    /// The last one that has writes after it.
+    last_written: Savepoint,
+    /// Writes whose place was taken after a savepoint, and which that was.
+    replaced: Vec<(Savepoint, TableId, ByteView, Pending)>,
 }
 
 impl Writes {
@@ -66,11 +77,44 @@ impl Writes {
             self.tables.push((Arc::clone(shape), TableWrites::default()));
         }
         let (bytes, row_bytes) = (Self::bytes_of(&write), write.row.len());
-        let pending = Pending { row: write.row, deletes: write.deletes };
-        self.bytes = match Arc::make_mut(&mut self.tables[place].1).insert(write.key, pending) {
-            Some(earlier) => self.bytes + row_bytes - earlier.row.len(),
-            None => self.bytes + bytes,
+        let pending = Pending { row: write.row, deletes: write.deletes, after: self.last_savepoint };
+        self.last_written = self.last_savepoint;
+        self.bytes = match Arc::make_mut(&mut self.tables[place].1).insert(write.key.clone(), pending) {
+            Some(earlier) if earlier.after == self.last_savepoint => self.bytes + row_bytes - earlier.row.len(),
+            earlier => {
+                self.replaced.extend(earlier.map(|earlier| (self.last_savepoint, write.table, write.key, earlier)));
+                self.bytes + bytes
+            }
         };
+    }
+
+    pub fn savepoint(&mut self) -> Savepoint {
+        self.last_savepoint.0 = self.last_savepoint.0.saturating_add(1);
+        self.last_savepoint
+    }
+
+    /// Takes back what was written after a savepoint.
+    pub fn roll_back_to(&mut self, savepoint: Savepoint) {
+        if self.last_written < savepoint {
+            return;
+        }
+        self.last_written = Savepoint(savepoint.0.saturating_sub(1));
+        let restored = self.replaced.split_off(self.replaced.partition_point(|(after, ..)| *after < savepoint));
+        let is_gone = |key: &ByteView, write: &Pending, bytes: &mut usize| {
+            *bytes -=
+                if write.after < savepoint { 0 } else { LOCAL_WRITE_OVERHEAD_BYTES + key.len() + write.row.len() };
+            write.after >= savepoint
+        };
+        for (_, writes) in &mut self.tables {
+            Arc::make_mut(writes).retain(|key, write| !is_gone(key, write, &mut self.bytes));
+        }
+        for (_, table, key, write) in restored {
+            let writes = self.tables.iter_mut().find(|(shape, _)| shape.id() == table);
+            if let Some((_, writes)) = writes.filter(|_| !is_gone(&key, &write, &mut self.bytes)) {
+                Arc::make_mut(writes).insert(key, write);
+            }
+        }
+        self.tables.retain(|(_, writes)| !writes.is_empty());
     }
 
     pub fn tables(&self) -> impl Iterator<Item = &Arc<Shape>> {
@@ -80,7 +124,7 @@ impl Writes {
     pub fn iter(&self) -> impl Iterator<Item = LocalWrite> + Send + '_ {
         self.tables.iter().flat_map(|(shape, writes)| {
             let table = shape.id();
-            writes.iter().map(move |(key, Pending { row, deletes })| LocalWrite {
+            writes.iter().map(move |(key, Pending { row, deletes, .. })| LocalWrite {
                 table,
                 key: key.clone(),
                 row: row.clone(),

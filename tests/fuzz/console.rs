@@ -7,12 +7,14 @@ use untorn::access::Peer;
 use untorn::admin::inspected::Inspected;
 use untorn::config::ConsoleConfig;
 use untorn::console::http::request::Request;
+use untorn::console::statement::CopyFormat;
+use untorn::console::values::copy_in::CopyReader;
 use untorn::console::values::types::Type;
 use untorn::console::values::{Zone, binary};
 use untorn::console::{Console, Door, statement, wire};
 
 const STATEMENTS: [&str; 8] = [
-    "BEGIN ISOLATION LEVEL REPEATABLE READ, READ WRITE; RETRY; COMMIT",
+    "BEGIN ISOLATION LEVEL REPEATABLE READ, READ WRITE; SAVEPOINT a; RETRY; ROLLBACK TO a; RELEASE a; COMMIT",
     "SET LOCAL search_path TO \"$user\", E'a\\'b'; SET TIME ZONE -3.5; SHOW ALL; RESET ALL",
     "PREPARE p (int, numeric(1, 2)[]) AS SELECT 1 AS a, $x$b$x$; EXECUTE p (1, NULL); DEALLOCATE p",
     "DECLARE c NO SCROLL CURSOR FOR SHOW CONFIG; FETCH FORWARD 2 FROM c WITH (TIMEOUT = '1s'); CLOSE c",
@@ -104,4 +106,27 @@ pub fn values() -> Vec<Vec<u8>> {
         [text.as_bytes().to_vec(), binary::from_text(of, text).unwrap()].map(|form| [vec![number], form].concat())
     });
     forms.collect()
+}
+
+/// A format, and what `COPY FROM` is sent. How it is cut into pieces changes no row.
+pub fn copied(data: &[u8]) {
+    let Some((number, sent)) = data.split_first() else { return };
+    let lines = |is_csv| CopyFormat::Lines { is_csv, has_header: is_csv, delimiter: b',', null: String::new() };
+    let format = &[lines(false), lines(true), CopyFormat::Binary][usize::from(*number) % 3];
+    let read = |piece: usize| {
+        let (mut reader, mut rows) = (CopyReader::new(format, 2), Vec::new());
+        for data in sent.chunks(piece).map(Some).chain([None]) {
+            reader.feed(data);
+            while let Some(row) = reader.row().ok()? {
+                rows.push(row);
+            }
+        }
+        Some(rows)
+    };
+    assert_eq!(read(1 + usize::from(*number) / 3), read(usize::MAX));
+}
+
+pub fn copies() -> Vec<Vec<u8>> {
+    let binary = b"\x02PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0\0\x02\0\0\0\x01a\xff\xff\xff\xff\xff\xff";
+    vec![b"\0a\\,\\101\\x4,\r\n\\.\n".into(), b"\x01a,b\n\"x\"\"\n\",\r1,2".into(), binary.into()]
 }

@@ -44,6 +44,7 @@ const TARGETS: &[Target] = &[
     Target { name: "addresses", run: configuration::address, seeds: configuration::addresses },
     Target { name: "console_connection", run: console::connection, seeds: console::connections },
     Target { name: "console_text", run: console::text, seeds: console::texts },
+    Target { name: "console_copy", run: console::copied, seeds: console::copies },
     Target { name: "console_value", run: console::value, seeds: console::values },
 ];
 

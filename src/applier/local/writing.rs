@@ -6,7 +6,7 @@ use super::table::AnyTable;
 use super::transaction::LocalTransaction;
 use crate::coordinator::ReadPoint;
 use crate::limits::{LOCAL_KEYS_AT_ONCE, LOCAL_STORE_PATIENCE};
-use crate::local::{Conflicting, KeyHash, LocalError, Reason, Shape, Values, Writes};
+use crate::local::{Conflicting, KeyHash, LocalError, Reason, Savepoint, Shape, Values, Writes};
 use crate::metrics::LOCAL_COMMIT_SECONDS;
 use crate::record::{HybridTime, LocalBatch, LocalTransactionId, LocalWrite, LogPosition, PackedRow, ReplicaTabletId};
 use ::metrics::histogram;
@@ -67,6 +67,24 @@ impl LocalTransaction {
         writes.into_iter().for_each(|write| progress.writes.insert(shape, write));
         let held = progress.writes.bytes();
         room.hand_over(std::mem::replace(&mut progress.held, held), held);
+        Ok(())
+    }
+
+    pub fn savepoint(&self) -> Savepoint {
+        self.progress.lock().writes.savepoint()
+    }
+
+    /// Takes back what was written after a savepoint. Its keys stay claimed.
+    ///
+    /// # Errors
+    /// The transaction has ended.
+    pub async fn roll_back_to(&self, savepoint: Savepoint) -> Result<(), LocalError> {
+        let _turn = self.turn.lock().await;
+        self.check_open()?;
+        let mut progress = self.progress.lock();
+        progress.writes.roll_back_to(savepoint);
+        let held = progress.writes.bytes();
+        self.reach.book.release(std::mem::replace(&mut progress.held, held) - held);
         Ok(())
     }
 

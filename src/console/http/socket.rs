@@ -169,7 +169,12 @@ impl Client for Output {
             Reply::Error(error) => self.put("Error", json::error(error)),
             Reply::Setting(name, value) => self.put("ParameterStatus", json!({ "name": name, "value": value })),
             Reply::Ready(letter) => self.put("ReadyForQuery", json!(char::from(letter))),
-            Reply::CopyBegins { .. } | Reply::CopyData(_) | Reply::CopyEnds | Reply::Suspended | Reply::Empty => {}
+            Reply::CopyBegins { .. }
+            | Reply::CopyWanted { .. }
+            | Reply::CopyData(_)
+            | Reply::CopyEnds
+            | Reply::Suspended
+            | Reply::Empty => {}
         }
     }
 

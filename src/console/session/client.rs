@@ -5,6 +5,7 @@ use crate::console::engine::Field;
 use crate::console::error::{Result, SqlError};
 use crate::console::values::Formats;
 use async_trait::async_trait;
+use bytes::Bytes;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Protocol {
@@ -23,6 +24,11 @@ pub enum Reply<'a> {
     Fields(&'a [Field], &'a Formats),
     Row(&'a Values),
     CopyBegins {
+        columns: usize,
+        is_binary: bool,
+    },
+    /// The client is to send rows.
+    CopyWanted {
         columns: usize,
         is_binary: bool,
     },
@@ -54,4 +60,9 @@ pub trait Client: Send {
 
     /// Fails when the client is gone, or takes no more.
     async fn flush(&mut self) -> Result;
+
+    /// What it sends next after [`Reply::CopyWanted`]; `None` at the end.
+    async fn copy_data(&mut self) -> Result<Option<Bytes>> {
+        Ok(None)
+    }
 }

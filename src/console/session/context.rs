@@ -45,6 +45,14 @@ impl Shared {
         self.transaction.lock().is_some()
     }
 
+    pub fn begun(&self) -> Option<Arc<dyn Transaction>> {
+        self.transaction.lock().clone()
+    }
+
+    pub fn go_on_with(&self, transaction: Arc<dyn Transaction>) {
+        *self.transaction.lock() = Some(transaction);
+    }
+
     /// Dropping it rolls it back.
     pub fn take_transaction(&self) -> Option<Arc<dyn Transaction>> {
         self.transaction.lock().take()

@@ -1,15 +1,14 @@
-//! `DECLARE`, `FETCH` and `COPY`.
+//! `DECLARE` and `FETCH`.
 
 use super::machine::Status;
 use super::plan::Plan;
 use super::portal::{Portal, Progress};
 use super::rows::{Patience, Sink, Wanted};
-use super::{Client, Demand, Protocol, Reply, Session};
+use super::{Client, Demand, Reply, Session};
 use crate::console::database::Values;
 use crate::console::error::{Result, SqlError};
-use crate::console::statement::{CopyFormat, Fetch};
+use crate::console::statement::Fetch;
 use crate::console::values::Formats;
-use crate::console::values::copy::Copier;
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -26,8 +25,13 @@ impl Session {
                 .with_hint("BEGIN first."));
         }
         let progress = Progress::Open(self.open_rows(inner, parameters, client).await?);
-        let cursor =
-            Portal { plan: Arc::clone(inner), parameters: Values::new(), formats: Formats::default(), progress };
+        let cursor = Portal {
+            plan: Arc::clone(inner),
+            parameters: Values::new(),
+            formats: Formats::default(),
+            progress,
+            number: 0,
+        };
         self.keep_portal(name, cursor).map(|()| "DECLARE CURSOR".into())
     }
 
@@ -65,27 +69,5 @@ impl Session {
         self.portals.insert(fetch.cursor.clone(), cursor);
         *left = if sent == most { *left - sent } else { 0 };
         Ok((sent < most).then(|| format!("{tag} {sent}")))
-    }
-
-    pub(super) async fn copy(
-        &mut self,
-        format: &CopyFormat,
-        inner: &Plan,
-        parameters: &Values,
-        client: &mut dyn Client,
-    ) -> Result<String> {
-        if client.protocol() != Protocol::Postgres {
-            return Err(SqlError::new("0A000", "COPY is unsupported via this API").with_hint("Send its query alone."));
-        }
-        let (fields, is_binary) = (inner.fields.as_deref().unwrap_or_default(), *format == CopyFormat::Binary);
-        let presenter = self.presenter(fields, &Formats(vec![is_binary]))?;
-        let mut rows = self.open_rows(inner, parameters, client).await?;
-        client.push(Reply::CopyBegins { columns: fields.len(), is_binary });
-        let mut copier = Copier::new(format);
-        copier.head(fields).into_iter().for_each(|head| client.push(Reply::CopyData(head)));
-        let sent = rows.send(Wanted::ALL, Sink::Copy(&presenter, &mut copier), &self.watch, client).await?;
-        copier.foot().into_iter().for_each(|foot| client.push(Reply::CopyData(foot)));
-        client.push(Reply::CopyEnds);
-        Ok(format!("COPY {sent}"))
     }
 }

@@ -92,7 +92,7 @@ impl Session {
     }
 }
 
-fn in_text((mut values, formats): (Values, Formats), types: &[u32]) -> Result<Values> {
+pub(super) fn in_text((mut values, formats): (Values, Formats), types: &[u32]) -> Result<Values> {
     if values.len() != types.len() || !formats.fits(values.len()) {
         let (given, needed) = (values.len(), types.len());
         let message = format!(

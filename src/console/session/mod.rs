@@ -2,6 +2,7 @@
 
 mod client;
 mod context;
+mod copy;
 mod cursor;
 mod extended;
 mod interrupt;
@@ -10,6 +11,7 @@ mod plan;
 mod portal;
 mod rows;
 mod run;
+mod savepoints;
 mod single;
 mod subscribe;
 
@@ -29,7 +31,8 @@ use interrupt::Watch;
 use machine::{Effect, Event, State};
 use plan::Plan;
 use portal::Portal;
-use std::collections::BTreeMap;
+use savepoints::Savepoint;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -43,6 +46,9 @@ pub struct Session {
     statements: BTreeMap<String, Arc<Plan>>,
     /// Cursors among them.
     portals: BTreeMap<String, Portal>,
+    /// How many it has had.
+    portals_kept: u64,
+    savepoints: VecDeque<Savepoint>,
     watch: Watch,
 }
 
@@ -65,7 +71,20 @@ impl Session {
         let watch =
             Watch { cancel: Arc::clone(&ticket.cancel), stopping: console.stopping.child_token(), deadline: None };
         let (statements, portals) = (BTreeMap::new(), BTreeMap::new());
-        Ok((Self { shared, ticket, state: State::default(), recorded: None, statements, portals, watch }, unknown))
+        Ok((
+            Self {
+                shared,
+                ticket,
+                state: State::default(),
+                recorded: None,
+                statements,
+                portals,
+                portals_kept: 0,
+                savepoints: VecDeque::new(),
+                watch,
+            },
+            unknown,
+        ))
     }
 
     /// What a client names it by to cancel its statement.
@@ -199,7 +218,9 @@ impl Session {
         match step.effect {
             Effect::Refuse(refusal) => return Err(refusal.into()),
             Effect::Open => self.shared.open(),
-            Effect::RollBack => {
+            Effect::Fail if !self.savepoints.is_empty() => {}
+            Effect::RollBack | Effect::Fail => {
+                self.savepoints.clear();
                 self.recorded = None;
                 self.portals.clear();
                 drop(self.shared.take_transaction());
@@ -213,6 +234,7 @@ impl Session {
 
     /// Nothing interrupts it (rule "known outcome").
     async fn commit(&mut self) -> Result {
+        self.savepoints.clear();
         self.portals.clear();
         let committed = match self.shared.take_transaction() {
             Some(transaction) => transaction.commit().await,

@@ -91,6 +91,10 @@ impl Session {
                     let inner = self.look_up((**inner).clone(), declared).await?;
                     around(statement, inner)?
                 }
+                Statement::CopyFrom(asked) => {
+                    let inner = self.look_up(Statement::Query(asked.columns.clone()), &[]).await?;
+                    Plan { subject: Subject::Inner(inner), ..Plan::of(statement, Kind::Write) }
+                }
                 Statement::Prepare { inner, types, .. } => {
                     let inner = self.look_up((**inner).clone(), &oids(types)?).await?;
                     Plan { subject: Subject::Inner(inner), ..Plan::of(statement, Kind::Handle) }
@@ -101,7 +105,7 @@ impl Session {
         })
     }
 
-    async fn prepare(&mut self, query: &Query, declared: &[u32]) -> Result<Arc<dyn Prepared>> {
+    pub(super) async fn prepare(&mut self, query: &Query, declared: &[u32]) -> Result<Arc<dyn Prepared>> {
         let open = |oid: &u32| if *oid == Type::UNKNOWN.oid() { 0 } else { *oid };
         let (context, declared) = (self.context(), declared.iter().map(open).collect::<Vec<_>>());
         let prepared = self.shared.console.engine.prepare(&query.text, &declared, &context);

@@ -17,6 +17,8 @@ pub(super) struct Portal {
     pub parameters: Values,
     pub formats: Formats,
     pub progress: Progress,
+    /// Rises with each that its session keeps.
+    pub number: u64,
 }
 
 pub(super) enum Progress {
@@ -33,7 +35,7 @@ impl Portal {
     /// That of an `EXECUTE` is one of the statement that it names.
     pub fn new(plan: Arc<Plan>, parameters: Values, formats: Formats) -> Result<Self> {
         let (Statement::Execute { name, arguments }, Subject::Inner(inner)) = (&plan.statement, &plan.subject) else {
-            return Ok(Self { plan, parameters, formats, progress: Progress::Bound });
+            return Ok(Self { plan, parameters, formats, progress: Progress::Bound, number: 0 });
         };
         if arguments.len() != inner.parameters.len() {
             let (given, needed) = (arguments.len(), inner.parameters.len());
@@ -93,7 +95,8 @@ impl Session {
             let kept = self.portals.iter().map(|(name, portal)| name.len() + portal.bytes());
             room(kept, name.len() + portal.bytes(), CONSOLE_PORTALS_MAX, "cursors")?;
         }
-        self.portals.insert(name.into(), portal);
+        self.portals_kept += 1;
+        self.portals.insert(name.into(), Portal { number: self.portals_kept, ..portal });
         Ok(())
     }
 }

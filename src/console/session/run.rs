@@ -87,8 +87,9 @@ impl Session {
                 self.declare(name, inner, &portal.parameters, client).await?
             }
             (Statement::Copy { format, .. }, Subject::Inner(inner)) => {
-                self.copy(format, inner, &portal.parameters, client).await?
+                self.copy_to(format, inner, &portal.parameters, client).await?
             }
+            (Statement::CopyFrom(asked), Subject::Inner(inner)) => self.copy_from(asked, inner, client).await?,
             (Statement::Fetch(fetch), _) => {
                 portal.progress = Progress::Fetching(fetch.count);
                 return Ok(None);
@@ -126,6 +127,9 @@ impl Session {
                 tag
             }
             Statement::Rollback => self.apply(Event::Rollback, client).map(|_| "ROLLBACK")?,
+            Statement::Savepoint(name) => self.savepoint(name, client).map(|()| "SAVEPOINT")?,
+            Statement::Release(name) => self.release(name, client).map(|()| "RELEASE")?,
+            Statement::RollbackTo(name) => self.roll_back_to(name, client).await.map(|()| "ROLLBACK")?,
             Statement::Commit => match self.apply(Event::Commit, client)? {
                 Effect::RollBack => "ROLLBACK",
                 Effect::RunRecorded => self.run_recorded(client).await.map(|()| "COMMIT")?,

@@ -63,7 +63,7 @@ impl Session {
     ) -> Result<&'static str> {
         let (plan, parameters) = (Arc::clone(&portal.plan), std::mem::take(&mut portal.parameters));
         let tag = plan.fixed_tag();
-        let portal = Portal { plan, parameters, formats: portal.formats.clone(), progress: Progress::Bound };
+        let portal = Portal { plan, parameters, formats: portal.formats.clone(), progress: Progress::Bound, number: 0 };
         if effect == Effect::Record {
             self.recorded = Some(portal);
         } else {

@@ -24,6 +24,8 @@ const MODES: [(&str, &str); 3] = [
 /// Values by the names that [`SETTINGS`] has.
 type Layer = BTreeMap<String, String>;
 
+pub struct Changes([Layer; 2]);
+
 /// Each layer hides those above it.
 #[derive(Default)]
 pub struct Settings {
@@ -167,6 +169,17 @@ impl Settings {
     pub fn commit(&mut self) {
         self.committed.append(&mut self.uncommitted);
         self.roll_back();
+    }
+
+    /// What the transaction has changed so far.
+    #[must_use]
+    pub fn changes(&self) -> Changes {
+        Changes([self.uncommitted.clone(), self.local.clone()])
+    }
+
+    pub fn roll_back_to(&mut self, Changes(layers): &Changes) {
+        [self.uncommitted, self.local] = layers.clone();
+        self.is_reported = false;
     }
 
     pub fn roll_back(&mut self) {

@@ -45,8 +45,8 @@ impl Token<'_> {
     pub fn value(&self) -> Option<String> {
         let within = |edge: usize| &self.raw[edge..self.raw.len() - edge];
         match (self.class, self.raw.as_bytes().first()) {
-            (Class::Word, _) => Some(self.raw.to_ascii_lowercase()),
-            (Class::Quoted, _) => Some(within(1).replace("\"\"", "\"")),
+            (Class::Word, _) => Some(truncated(self.raw).to_ascii_lowercase()),
+            (Class::Quoted, _) => Some(truncated(&within(1).replace("\"\"", "\"")).into()),
             (Class::Text, Some(b'\'')) => Some(within(1).replace("''", "'")),
             (Class::Text, Some(b'$')) => Some(within(dollar_tag(self.raw)?.len()).to_owned()),
             (Class::Text, _) => unescaped(&self.raw[2..self.raw.len() - 1]),
@@ -55,6 +55,12 @@ impl Token<'_> {
             (Class::Number | Class::Operator | Class::Sign, _) => Some(self.raw.to_owned()),
         }
     }
+}
+
+/// As much of a name as PostgreSQL keeps.
+#[must_use]
+pub fn truncated(name: &str) -> &str {
+    &name[..name.floor_char_boundary(63)]
 }
 
 fn unescaped(text: &str) -> Option<String> {
@@ -81,7 +87,8 @@ fn unescaped(text: &str) -> Option<String> {
     String::from_utf8(value).ok().filter(|value| !value.contains('\0'))
 }
 
-fn digits(rest: &mut &[u8], radix: u32, count: RangeInclusive<usize>) -> Option<u32> {
+/// Takes the digits of an escape.
+pub fn digits(rest: &mut &[u8], radix: u32, count: RangeInclusive<usize>) -> Option<u32> {
     let digits = rest.iter().take(*count.end()).map_while(|digit| char::from(*digit).to_digit(radix));
     let (length, number) = digits.fold((0, 0), |(length, number), digit| (length + 1, number * radix + digit));
     rest.split_off(..length).filter(|_| count.contains(&length)).map(|_| number)

@@ -12,6 +12,7 @@ mod tests;
 
 use super::error::{Result, SqlError};
 use crate::limits::{CONSOLE_STATEMENT_BYTES_MAX, CONSOLE_STATEMENTS_MAX};
+use crate::postgres::quote;
 use lexer::Lexer;
 use parser::Parser;
 use std::time::Duration;
@@ -27,6 +28,9 @@ pub enum Statement {
     },
     Commit,
     Rollback,
+    Savepoint(String),
+    Release(String),
+    RollbackTo(String),
     Set {
         tag: &'static str,
         assignments: Vec<Assignment>,
@@ -61,6 +65,7 @@ pub enum Statement {
         inner: Box<Statement>,
         format: CopyFormat,
     },
+    CopyFrom(CopyFrom),
     Subscribe(Subscribe),
     ExplainTransaction(String),
     Command(Command),
@@ -111,6 +116,15 @@ pub struct Subscribe {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
+pub struct CopyFrom {
+    /// As SQL writes it.
+    pub table: String,
+    /// It selects the columns that are filled.
+    pub columns: Query,
+    pub format: CopyFormat,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CopyFormat {
     Lines { is_csv: bool, has_header: bool, delimiter: u8, null: String },
     Binary,
@@ -130,7 +144,7 @@ impl Statement {
     #[must_use]
     pub fn query(&self) -> Option<&Query> {
         match self {
-            Self::Query(query) => Some(query),
+            Self::Query(query) | Self::CopyFrom(CopyFrom { columns: query, .. }) => Some(query),
             Self::Prepare { inner, .. } | Self::Declare { inner, .. } | Self::Copy { inner, .. } => inner.query(),
             _ => None,
         }
@@ -139,7 +153,7 @@ impl Statement {
     /// Whether a failed transaction takes it.
     #[must_use]
     pub const fn is_exit(&self) -> bool {
-        matches!(self, Self::Commit | Self::Rollback | Self::Empty)
+        matches!(self, Self::Commit | Self::Rollback | Self::RollbackTo(_) | Self::Empty)
     }
 }
 
@@ -247,9 +261,5 @@ fn unsupported(what: &str, hint: &str) -> SqlError {
 #[must_use]
 pub fn quoted(name: &str) -> String {
     let is_plain = name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'));
-    if is_plain && name.starts_with(|first: char| !first.is_ascii_digit()) {
-        name.to_owned()
-    } else {
-        format!("\"{}\"", name.replace('"', "\"\""))
-    }
+    if is_plain && name.starts_with(|first: char| !first.is_ascii_digit()) { name.to_owned() } else { quote(name) }
 }

@@ -2,9 +2,10 @@
 
 use super::lexer::Class;
 use super::parser::Parser;
-use super::{CopyFormat, Fetch, Query, Statement, Subscribe, inner, quoted, unsupported};
+use super::{CopyFormat, CopyFrom, Fetch, Query, Statement, Subscribe, TableName, inner, unsupported};
 use crate::console::error::{Result, SqlError};
 use crate::console::settings::read;
+use crate::postgres::quote;
 
 const FORWARD: &str = "A cursor goes forward, within its transaction, in text.";
 
@@ -78,18 +79,24 @@ fn bad_option(name: &str, value: &str, known: &str) -> SqlError {
 }
 
 pub fn copy(parser: &mut Parser<'_>) -> Result<Statement> {
-    let query = if parser.eat("(") { parser.enclosed()? } else { whole_table(parser)? };
-    if !parser.eat("to stdout") {
-        return Err(match parser.eat_any(&["from", "to"]) {
-            Some("from") => unsupported("COPY FROM", "Use INSERT."),
-            Some(_) => unsupported("COPY to a file", "Use COPY … TO STDOUT, or psql's \\copy."),
-            None => parser.unexpected(),
-        });
+    let (query, table) = if parser.eat("(") { (parser.enclosed()?, None) } else { whole_table(parser)? };
+    if parser.eat("to stdout") {
+        return Ok(Statement::Copy { inner: inner(query)?, format: copy_options(parser)? });
     }
+    if let Some(table) = table.filter(|_| parser.eat("from stdin")) {
+        return Ok(Statement::CopyFrom(CopyFrom { table, columns: query, format: copy_options(parser)? }));
+    }
+    Err(match parser.eat_any(&["from", "to"]) {
+        Some(_) => unsupported("COPY with a file of the server's", "Use STDIN or STDOUT, or psql's \\copy."),
+        None => parser.unexpected(),
+    })
+}
+
+fn copy_options(parser: &mut Parser<'_>) -> Result<CopyFormat> {
     parser.eat("with");
     let mut options = parser.options()?;
     // As it was written before there were options in parentheses.
-    while let Some(word) = parser.eat_any(&["csv", "binary", "header", "delimiter", "null"]) {
+    while let Some(word) = parser.eat_any(&["csv", "binary", "header", "delimiter", "null", "quote", "escape"]) {
         options.push(match word {
             "csv" | "binary" => ("format".into(), word.into()),
             "header" => (word.into(), "true".into()),
@@ -99,20 +106,16 @@ pub fn copy(parser: &mut Parser<'_>) -> Result<Statement> {
             }
         });
     }
-    Ok(Statement::Copy { inner: inner(query)?, format: copy_format(&options)? })
+    copy_format(&options)
 }
 
-fn whole_table(parser: &mut Parser<'_>) -> Result<Query> {
-    let table = parser.table_name()?;
-    let columns = parser.enclosed_list(|parser| parser.name().map(|name| always_quoted(&name)))?;
+/// The query of its columns, and its name.
+fn whole_table(parser: &mut Parser<'_>) -> Result<(Query, Option<String>)> {
+    let TableName { schema, name } = parser.table_name()?;
+    let columns = parser.enclosed_list(|parser| parser.name().map(|name| quote(&name)))?;
     let columns = if columns.is_empty() { "*".into() } else { columns.join(", ") };
-    let schema = table.schema.map(|schema| quoted(&schema) + ".").unwrap_or_default();
-    Ok(Query { text: format!("SELECT {columns} FROM {schema}{}", always_quoted(&table.name)), before: None })
-}
-
-/// It may be a keyword.
-fn always_quoted(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
+    let table = schema.map(|schema| quote(&schema) + ".").unwrap_or_default() + &quote(&name);
+    Ok((Query { text: format!("SELECT {columns} FROM {table}"), before: None }, Some(table)))
 }
 
 fn copy_format(options: &[(String, String)]) -> Result<CopyFormat> {
@@ -130,6 +133,8 @@ fn copy_format(options: &[(String, String)]) -> Result<CopyFormat> {
                 delimiter = *byte
             }
             ("null", ..) => null = value,
+            ("quote" | "escape", b"\"", _) if is_csv => {}
+            ("encoding", ..) if ["utf8", "utf-8"].contains(&&*value.to_ascii_lowercase()) => {}
             _ => {
                 return Err(bad_option(
                     name,

@@ -55,7 +55,7 @@ pub fn commit(parser: &mut Parser<'_>) -> Result<Statement> {
 pub fn rollback(parser: &mut Parser<'_>) -> Result<Statement> {
     ending(parser)?;
     if parser.eat("to") {
-        return Err(unsupported("ROLLBACK TO SAVEPOINT", "Roll the whole transaction back."));
+        return savepoint_name(parser).map(Statement::RollbackTo);
     }
     Ok(Statement::Rollback)
 }
@@ -69,14 +69,19 @@ fn ending(parser: &mut Parser<'_>) -> Result {
     }
 }
 
-/// Drivers put savepoints around their own queries. Nothing can be rolled back to one, so there is nothing to keep.
 pub fn savepoint(parser: &mut Parser<'_>) -> Result<Statement> {
-    parser.name().map(|_| Statement::Vacuous("SAVEPOINT"))
+    parser.name().map(Statement::Savepoint)
 }
 
 pub fn release(parser: &mut Parser<'_>) -> Result<Statement> {
-    parser.eat("savepoint");
-    parser.name().map(|_| Statement::Vacuous("RELEASE"))
+    savepoint_name(parser).map(Statement::Release)
+}
+
+fn savepoint_name(parser: &mut Parser<'_>) -> Result<String> {
+    if parser.left() > 1 {
+        parser.expect("savepoint")?;
+    }
+    parser.name()
 }
 
 pub fn set(parser: &mut Parser<'_>) -> Result<Statement> {

@@ -58,9 +58,10 @@ fn the_sessions_own_statements_are_read() {
         assert_eq!(one(text), expected, "{text}");
     }
     assert!(matches!(one("EXPLAIN SELECT 1"), Statement::Query(_)));
-    assert_eq!(one("SAVEPOINT \"_pg3_1\""), Statement::Vacuous("SAVEPOINT"));
-    assert_eq!(one("release savepoint a"), Statement::Vacuous("RELEASE"));
-    assert!(matches!(one("ROLLBACK TO SAVEPOINT a"), Statement::Unsupported(_)));
+    assert_eq!(one("SAVEPOINT \"_pg3_1\""), Statement::Savepoint("_pg3_1".into()));
+    assert_eq!(one("release savepoint a"), Statement::Release("a".into()));
+    assert_eq!(one("ROLLBACK TO SAVEPOINT a"), Statement::RollbackTo("a".into()));
+    assert!(matches!(one("COMMIT AND CHAIN"), Statement::Unsupported(_)));
 }
 
 #[test]

@@ -4,7 +4,7 @@ use crate::console::engine::Field;
 use crate::console::statement::CopyFormat;
 use bytes::{BufMut, Bytes};
 
-const SIGNATURE: &[u8] = b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0";
+pub(super) const SIGNATURE: &[u8] = b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0";
 
 /// Makes the messages of one `COPY`.
 pub struct Copier<'a> {

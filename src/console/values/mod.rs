@@ -5,6 +5,7 @@
 mod array;
 pub mod binary;
 pub mod copy;
+pub mod copy_in;
 mod numeric;
 mod time;
 pub mod types;

@@ -7,7 +7,7 @@ mod startup;
 
 use super::Console;
 use super::error::{Result, SqlError};
-use super::session::{Client, Demand, Session};
+use super::session::{Cancel, Client, Demand, Session};
 use super::values::Formats;
 use crate::access::Peer;
 use crate::limits::{CONSOLE_LOGIN, CONSOLE_MESSAGE_BYTES_MAX, CONSOLE_ORPHAN};
@@ -21,6 +21,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 pub(super) async fn serve(console: Arc<Console>, tcp: TcpStream, address: SocketAddr) {
@@ -76,7 +77,8 @@ struct Conversation {
 impl Conversation {
     /// An error is why the connection ends.
     async fn run(mut self, input: &mut Input<impl AsyncRead + Unpin>, output: &mut Output<impl Writer>) -> Result {
-        let cancel = self.session.canceller();
+        let (cancel, (asks, mut asked)) = (self.session.canceller(), mpsc::channel(1));
+        output.asks = Some(asks);
         loop {
             let frame = tokio::select! {
                 biased;
@@ -90,7 +92,7 @@ impl Conversation {
             tokio::select! {
                 biased;
                 answered = Box::pin(self.answer(frame, output)) => answered?,
-                never = async { input.ended().await; cancel.abandon().await } => match never {},
+                broken = listen(input, &mut asked, &cancel) => return Err(broken),
             }
             tokio::task::consume_budget().await;
         }
@@ -149,6 +151,30 @@ impl Conversation {
             _ => return Err(violation("unexpected message: the session has begun")),
         }
         Ok(())
+    }
+}
+
+/// While a message is answered: hands over the next ones where a `COPY` asks for them, and cancels for a client that is gone. It ends only
+/// where the connection must.
+async fn listen(
+    input: &mut Input<impl AsyncRead + Unpin>,
+    asked: &mut mpsc::Receiver<oneshot::Sender<Frame>>,
+    cancel: &Cancel,
+) -> SqlError {
+    loop {
+        let ask = tokio::select! {
+            biased;
+            Some(ask) = asked.recv() => ask,
+            never = async { input.ended().await; cancel.abandon().await } => match never {},
+        };
+        if ask.is_closed() {
+            continue;
+        }
+        match input.next(CONSOLE_MESSAGE_BYTES_MAX).await {
+            Ok(Some(frame)) => drop(ask.send(frame)),
+            Ok(None) => {}
+            Err(broken) => return broken,
+        }
     }
 }
 

@@ -1,21 +1,23 @@
 //! A session's replies as messages.
 
+use super::input::{Frame, violation};
 use crate::console::engine::Field;
 use crate::console::error::{Result, SqlError};
 use crate::console::session::{Client, Protocol, Reply};
 use crate::console::values::{Formats, copy, types};
 use crate::limits::{CONSOLE_BUFFER_BYTES, CONSOLE_IDLE_BUFFER_BYTES, CONSOLE_STALL};
 use async_trait::async_trait;
-use bytes::{BufMut, BytesMut};
-use pgwire::messages::Message;
-use pgwire::messages::copy::{CopyData, CopyDone, CopyOutResponse};
+use bytes::{BufMut, Bytes, BytesMut};
+use pgwire::messages::copy::{CopyData, CopyDone, CopyInResponse, CopyOutResponse};
 use pgwire::messages::data::{FieldDescription, MESSAGE_TYPE_BYTE_DATA_ROW, NoData, RowDescription};
 use pgwire::messages::extendedquery::PortalSuspended;
 use pgwire::messages::response::{
     CommandComplete, EmptyQueryResponse, ErrorResponse, NoticeResponse, ReadyForQuery, TransactionStatus,
 };
 use pgwire::messages::startup::ParameterStatus;
+use pgwire::messages::{Message, PgWireFrontendMessage as Sent};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 pub trait Writer: AsyncWrite + Unpin + Send {}
@@ -26,11 +28,13 @@ pub struct Output<W> {
     io: W,
     buffer: BytesMut,
     is_broken: bool,
+    /// The way to ask for the next message while one is answered.
+    pub asks: Option<mpsc::Sender<oneshot::Sender<Frame>>>,
 }
 
 impl<W: Writer> Output<W> {
     pub fn new(io: W) -> Self {
-        Self { io, buffer: BytesMut::new(), is_broken: false }
+        Self { io, buffer: BytesMut::new(), is_broken: false, asks: None }
     }
 
     pub fn put(&mut self, message: &impl Message) {
@@ -67,7 +71,7 @@ impl<W: Writer> Output<W> {
     }
 
     /// Written in place: pgwire's message would be a second copy of each row.
-    fn row(&mut self, values: &[Option<bytes::Bytes>]) {
+    fn row(&mut self, values: &[Option<Bytes>]) {
         let bytes: usize = values.iter().map(|value| 4 + value.as_ref().map_or(0, |value| value.len())).sum();
         self.is_broken |= i32::try_from(6 + bytes).is_err();
         self.buffer.put_u8(MESSAGE_TYPE_BYTE_DATA_ROW);
@@ -89,6 +93,9 @@ impl<W: Writer> Client for Output<W> {
             Reply::Row(values) => self.row(values),
             Reply::CopyBegins { columns, is_binary } => {
                 self.put(&CopyOutResponse::new(is_binary.into(), columns as i16, vec![is_binary.into(); columns]));
+            }
+            Reply::CopyWanted { columns, is_binary } => {
+                self.put(&CopyInResponse::new(is_binary.into(), columns as i16, vec![is_binary.into(); columns]));
             }
             Reply::CopyData(data) => self.put(&CopyData::new(data.into())),
             Reply::CopyEnds => self.put(&CopyDone::new()),
@@ -116,6 +123,25 @@ impl<W: Writer> Client for Output<W> {
         }
         self.is_broken = self.is_broken || !matches!(timeout(CONSOLE_STALL, self.io.flush()).await, Ok(Ok(())));
         if self.is_broken { Err(SqlError::new("08006", "the client is gone, or takes no answers")) } else { Ok(()) }
+    }
+
+    async fn copy_data(&mut self) -> Result<Option<Bytes>> {
+        self.flush().await?;
+        loop {
+            let (ask, next) = oneshot::channel();
+            drop(self.asks.as_ref().map(|asks| asks.try_send(ask)));
+            let next = timeout(CONSOLE_STALL, next).await.ok().and_then(Result::ok);
+            match next.ok_or_else(|| SqlError::new("08006", "the rest of the COPY does not come"))?.1? {
+                Sent::CopyData(data) => return Ok(Some(data.data)),
+                Sent::CopyDone(_) => return Ok(None),
+                Sent::CopyFail(fail) => {
+                    return Err(SqlError::new("57014", format!("COPY from stdin failed: {:.200}", fail.message)));
+                }
+                // Drivers send them before they know that the statement is a COPY.
+                Sent::Sync(_) | Sent::Flush(_) => {}
+                _ => return Err(violation("unexpected message during COPY from stdin")),
+            }
+        }
     }
 }
 

@@ -1,7 +1,8 @@
 //! Tables of one's own within a session's transactions.
 
-use super::raw::{execute, run};
-use super::{Console, code};
+use super::raw::{execute, message, query, run};
+use super::{Console, Raw, code};
+use crate::support::postgres::Postgres;
 
 const CREATE: &str = "CREATE TABLE t (id int PRIMARY KEY, v text)";
 
@@ -35,8 +36,8 @@ async fn writes_share_the_fate_of_their_transaction() {
         ("INSERT INTO t VALUES (1); BEGIN; SHOW nothing", "INSERT 0 1 BEGIN !42704 <E>"),
         ("COMMIT", "ROLLBACK <I>"),
         ("BEGIN; SAVEPOINT a; RELEASE a; SAVEPOINT b", "BEGIN SAVEPOINT RELEASE SAVEPOINT <T>"),
-        ("INSERT INTO t VALUES (1); ROLLBACK TO b", "INSERT 0 1 !0A000 <E>"),
-        ("COMMIT", "ROLLBACK <I>"),
+        ("INSERT INTO t VALUES (1); ROLLBACK TO b", "INSERT 0 1 ROLLBACK <T>"),
+        ("COMMIT", "COMMIT <I>"),
     ]);
     session.pipes(&[run("INSERT INTO t VALUES (1)"), run("SHOW nothing")], "1 2 INSERT 0 1 !42704 <I>");
     session.pipes(&[run("INSERT INTO t VALUES (1)"), execute("", 0)], "1 2 INSERT 0 1 !55000 <I>");
@@ -59,4 +60,76 @@ async fn writes_share_the_fate_of_their_transaction() {
     let row = client.query_one("SELECT id, v FROM t WHERE v = $1", &[&"é"]).await.unwrap();
     assert_eq!((row.get(0), row.get(1)), (2_i32, "é"));
     assert_eq!(code(client.execute("INSERT INTO t VALUES ($1)", &[&2_i32]).await), "23505");
+}
+
+/// A session at PostgreSQL and one at the console, each with the table.
+async fn at_both(check: impl Fn(&mut Raw)) {
+    let (console, server) = tokio::join!(Console::start(), Postgres::start());
+    server.execute("CREATE USER ada").await;
+    server.execute("CREATE DATABASE ada OWNER ada").await;
+    for mut session in [Raw::session(server.port()), console.raw()] {
+        session.holds(&[(CREATE, "CREATE TABLE <I>")]);
+        check(&mut session);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn savepoints_take_writes_back_as_in_postgresql() {
+    const ALL: &str = "SELECT string_agg(id || v, ' ' ORDER BY id) FROM t";
+    at_both(|session| {
+        session.holds(&[
+            ("BEGIN; INSERT INTO t VALUES (1, 'a'), (2, 'a'); SAVEPOINT a", "BEGIN INSERT 0 2 SAVEPOINT <T>"),
+            ("UPDATE t SET v = 'b'; UPDATE t SET v = 'c' WHERE id = 1; SAVEPOINT b", "UPDATE 2 UPDATE 1 SAVEPOINT <T>"),
+            (
+                "DELETE FROM t; INSERT INTO t VALUES (3, 'd'); INSERT INTO t VALUES (3)",
+                "DELETE 2 INSERT 0 1 !23505 <E>",
+            ),
+            (&format!("ROLLBACK TO b; {ALL}"), "ROLLBACK T (1c 2b) SELECT 1 <T>"),
+            ("UPDATE t SET v = 'e'; SAVEPOINT c; DELETE FROM t; RELEASE b", "UPDATE 2 SAVEPOINT DELETE 2 RELEASE <T>"),
+            ("ROLLBACK TO a; INSERT INTO t VALUES (4, 'f'); ROLLBACK TO a", "ROLLBACK INSERT 0 1 ROLLBACK <T>"),
+            (&format!("INSERT INTO t VALUES (5, 'g'); COMMIT; {ALL}"), "INSERT 0 1 COMMIT T (1a 2a 5g) SELECT 1 <I>"),
+            (
+                "BEGIN; SAVEPOINT a; DROP TABLE t; ROLLBACK TO a; COMMIT",
+                "BEGIN SAVEPOINT DROP TABLE ROLLBACK COMMIT <I>",
+            ),
+            (ALL, "T (1a 2a 5g) SELECT 1 <I>"),
+        ]);
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copy_from_reads_as_postgresql_does() {
+    let many: String = (10..5_010).map(|id| format!("{id}\tv\n")).collect();
+    let binary = b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0\0\x02\0\0\0\x04\0\0\0\x07\0\0\0\x01b\xff\xff";
+    let cases: [(&str, &[u8], &str); 10] = [
+        ("t", b"1\ta\\tb\\101\\x42\\\\\n2\t\\N\n\\.\nrest", "COPY 2"),
+        (
+            "t (v, id) FROM STDIN (FORMAT csv, HEADER, DELIMITER ';')",
+            b"v;id\r\n\"a;\"\"\r\nb\";3\r\n;4\r\n\"\";5",
+            "COPY 3",
+        ),
+        ("t (id) FROM STDIN CSV", b"6\r", "COPY 1"),
+        ("t FROM STDIN BINARY", binary, "COPY 1"),
+        ("t", many.as_bytes(), "COPY 5000"),
+        ("t", b"8\ta\n1\tb\n", "!23505"),
+        ("t", b"8\n", "!22P04"),
+        ("t", b"x\ta\n", "!22P02"),
+        ("t", b"8\t\xff\n", "!22021"),
+        ("t FROM STDIN CSV", b"8,\"a\n", "!22P04"),
+    ];
+    at_both(|session| {
+        for (what, data, expected) in cases {
+            let text = format!("COPY {what}{}", if what == "t" { " FROM STDIN" } else { "" });
+            let pieces = data.chunks(1 + data.len() / 100).flat_map(|piece| message(b'd', &[piece]));
+            let sent: Vec<u8> = query(&text).into_iter().chain(pieces).chain(message(b'c', &[])).collect();
+            assert_eq!(session.ask(&sent), format!("G {expected} <I>"), "{text}");
+        }
+        let failed =
+            [run("COPY t FROM STDIN"), message(b'S', &[]), message(b'd', &[b"9\ta\n"]), message(b'f', &[b"no\0"])];
+        session.pipes(&failed, "1 2 G !57014 <I>");
+        let rows = "SELECT string_agg(id || '=' || coalesce(v, '-'), ' ' ORDER BY id) FROM t WHERE id < 11";
+        session.holds(&[(rows, "T (1=a\tbAB\\ 2=- 3=a;\"\r\nb 4=- 5= 6=- 7=b 10=v) SELECT 1 <I>")]);
+    })
+    .await;
 }

@@ -23,3 +23,5 @@ CREATE TABLE t (a int UNIQUE);
 CREATE TABLE t (a int, CHECK (a > 0));
 CREATE TABLE t (a int REFERENCES accounts);
 CREATE TABLE t (a serial);
+SELECT to_char(now(), 'DDth');
+SELECT to_char(1.5, '9.9');

@@ -6,3 +6,4 @@ SELECT * FROM generate_series(date '2026-03-27', '2026-03-31', '1 day');
 SELECT timestamptz '2026-03-29 02:30', timestamptz '2026-10-25 02:30', timestamptz '9999-07-01'::text, '{2026-07-01}'::timestamptz[], 'epoch'::timestamptz, current_date = now()::date, localtimestamp = now();
 SELECT opened::date, count(*), sum(balance) FROM accounts WHERE opened >= '2025-03-25' AND opened < date '2025-04-05' GROUP BY 1;
 SELECT now() AT TIME ZONE 'Europe/Nowhere';
+SELECT to_char(t, 'YYYY-MM-DD"T"HH24:MI:SS.MS US OF'), to_char(t, 'Day, DY dy FMDay|Month|FMMONTH mon FMDD yy Q'), to_char(t::timestamp, 'IYYY-IW-ID WW DDD D HH12 FMHH am PM "Day \"x\""'), to_char(t::date, 'DD.MM.'), to_char(t, '') FROM generate_series(timestamptz '2025-12-28 00:05:07.0123', '2027-01-05', '97 hours') t;

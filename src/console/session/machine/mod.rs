@@ -54,7 +54,7 @@ pub enum Event {
     Start {
         is_alone: bool,
     },
-    /// A statement other than `COMMIT` and `ROLLBACK` is to be planned or bound.
+    /// A statement other than `COMMIT` and `ROLLBACK [TO]` is to be planned or bound.
     Prepare {
         is_query: bool,
     },
@@ -66,6 +66,10 @@ pub enum Event {
     Begin,
     Commit,
     Rollback,
+    /// `SAVEPOINT` or `RELEASE`.
+    Savepoint,
+    /// To a savepoint, before which the transaction had done this.
+    RollbackTo(Operation),
     Error,
     /// The string is over, or a Sync has come.
     End,
@@ -86,6 +90,8 @@ pub enum Effect {
     RunRecorded,
     Commit,
     RollBack,
+    /// Roll back, unless there is a savepoint to return to.
+    Fail,
     Refuse(Refusal),
 }
 
@@ -115,6 +121,9 @@ pub fn step(state: State, event: Event) -> Step {
         (Default, _) => stay(Effect::Refuse(Refusal::NotStarted)),
 
         (Failed, Event::Commit | Event::Rollback) | (InTransaction, Event::Rollback) => anew(Default, Effect::RollBack),
+        (InTransaction | Failed, Event::RollbackTo(operation)) => {
+            go(State { status: InTransaction, operation, has_queried: true }, Effect::Nothing)
+        }
         (Failed, _) => stay(Effect::Refuse(Refusal::Aborted)),
 
         (_, Event::Prepare { is_query: true }) if is_recorded => stay(Effect::Refuse(Refusal::SingleStatement)),
@@ -127,12 +136,14 @@ pub fn step(state: State, event: Event) -> Step {
         (InTransaction, Event::Begin) => warned(stay(Effect::Nothing), Warning::InTransaction),
         (InTransaction, Event::Commit) if is_recorded => anew(Default, Effect::RunRecorded),
         (InTransaction, Event::Commit) => anew(Default, Effect::Commit),
-        (InTransaction, Event::Error) => anew(Failed, Effect::RollBack),
+        (InTransaction, Event::Error) => anew(Failed, Effect::Fail),
+        (InTransaction, Event::Savepoint) => stay(Effect::Nothing),
 
         (Started | InTransactionImplicit, event) => match event {
             Event::Begin => go(State { status: InTransaction, ..state }, Effect::Nothing),
             Event::Commit => warned(anew(Default, Effect::Commit), Warning::NoTransaction),
             Event::Rollback => warned(anew(Default, Effect::RollBack), Warning::NoTransaction),
+            Event::Savepoint | Event::RollbackTo(_) => stay(Effect::Refuse(Refusal::NoBlock)),
             Event::End => anew(Default, Effect::Commit),
             _ => anew(Default, Effect::RollBack),
         },

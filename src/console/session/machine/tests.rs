@@ -7,7 +7,7 @@ const KINDS: [Kind; 8] =
     [Kind::Handle, Kind::Setting, Kind::Constant, Kind::Read, Kind::Subscribe, Kind::Write, Kind::Single, Kind::Alone];
 
 fn events(rule: Rule) -> Vec<Event> {
-    let mut events = vec![Event::Begin, Event::Commit, Event::Rollback, Event::Error, Event::End];
+    let mut events = vec![Event::Begin, Event::Commit, Event::Rollback, Event::Savepoint, Event::Error, Event::End];
     for flag in [false, true] {
         events.extend([Event::Start { is_alone: flag }, Event::Prepare { is_query: flag }]);
         events.extend(KINDS.map(|kind| Event::Statement { kind, rule, is_read_only: flag }));
@@ -29,7 +29,7 @@ impl Done {
     fn after(self, event: Event, effect: Effect) -> Self {
         match (effect, event) {
             (Effect::Open, _) => Self { is_open: true, ..Self::default() },
-            (Effect::Commit | Effect::RollBack | Effect::RunRecorded, _) => Self::default(),
+            (Effect::Commit | Effect::RollBack | Effect::Fail | Effect::RunRecorded, _) => Self::default(),
             (Effect::Record, _) => Self { recorded: true, ..self },
             (Effect::Run, Event::Statement { kind: Kind::Read, .. }) => Self { read: true, ..self },
             (Effect::Run, Event::Statement { kind: Kind::Write, .. }) => Self { wrote: true, ..self },
@@ -41,19 +41,26 @@ impl Done {
 
 /// Calls `check` for every step, and answers the states.
 fn explore(rule: Rule, check: impl Fn(State, Done, Event, Step)) -> BTreeSet<State> {
-    let mut open = vec![(State::default(), Done::default())];
+    // The last is what a savepoint keeps.
+    let mut open = vec![(State::default(), Done::default(), None::<(Operation, Done)>)];
     let mut seen: BTreeSet<_> = open.iter().copied().collect();
-    while let Some((state, done)) = open.pop() {
-        for event in events(rule) {
+    while let Some((state, done, saved)) = open.pop() {
+        for event in events(rule).into_iter().chain(saved.map(|(operation, _)| Event::RollbackTo(operation))) {
             let step = step(state, event);
             check(state, done, event, step);
-            let next = (step.state, done.after(event, step.effect));
+            let next = match (event, step.effect, saved) {
+                (Event::Savepoint, Effect::Nothing, _) => (step.state, done, Some((state.operation, done))),
+                (Event::RollbackTo(_), Effect::Nothing, Some((_, before))) => (step.state, before, saved),
+                _ => {
+                    (step.state, done.after(event, step.effect), saved.filter(|_| step.state.status != Status::Default))
+                }
+            };
             if seen.insert(next) {
                 open.push(next);
             }
         }
     }
-    seen.into_iter().map(|(state, _)| state).collect()
+    seen.into_iter().map(|(state, ..)| state).collect()
 }
 
 fn always(check: impl Fn(State, Done, Event, Step) -> bool) {
@@ -77,7 +84,7 @@ fn a_transaction_is_opened_once_and_statements_run_only_in_one() {
     always(|_, done, _, step| match step.effect {
         Effect::Open => !done.is_open,
         Effect::Run | Effect::RunAndEnd | Effect::Record | Effect::Commit | Effect::RunRecorded => done.is_open,
-        Effect::Nothing | Effect::RollBack | Effect::Refuse(_) => true,
+        Effect::Nothing | Effect::RollBack | Effect::Fail | Effect::Refuse(_) => true,
     });
     always(|_, _, _, step| step.state.status != Status::Default || step.state == State::default());
 }
@@ -97,7 +104,10 @@ fn only_begin_enters_an_explicit_transaction_and_only_its_end_leaves_it() {
 
 #[test]
 fn an_error_rolls_back_and_fails_only_an_explicit_transaction() {
-    always(|_, done, event, step| event != Event::Error || !done.is_open || step.effect == Effect::RollBack);
+    always(|_, done, event, step| {
+        event != Event::Error || !done.is_open || matches!(step.effect, Effect::RollBack | Effect::Fail)
+    });
+    always(|_, _, _, step| step.effect != Effect::Fail || step.state.status == Status::Failed);
     always(|state, _, event, step| {
         let fails = state.status != Status::Failed && step.state.status == Status::Failed;
         fails == (state.status == Status::InTransaction && event == Event::Error)

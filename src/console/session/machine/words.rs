@@ -6,6 +6,7 @@ use crate::console::error::SqlError;
 pub enum Refusal {
     Aborted,
     InBlock,
+    NoBlock,
     NotStarted,
     ReadOnly,
     ReadAfterWrite,
@@ -31,6 +32,7 @@ impl From<Refusal> for SqlError {
             Refusal::InBlock => {
                 ("25001", "this statement cannot be run inside a transaction block", "Send it by itself.")
             }
+            Refusal::NoBlock => ("25P01", "savepoints can only be used in transaction blocks", "BEGIN first."),
             Refusal::ReadOnly => ("25006", "transaction in read-only mode", "Begin one with BEGIN READ WRITE."),
             Refusal::ReadAfterWrite => ("25000", "transaction in write-only mode", MIX),
             Refusal::WriteAfterRead => ("25006", "transaction in read-only mode", MIX),

@@ -3,6 +3,7 @@
 mod aggregates;
 mod arithmetic;
 mod arrays;
+mod formatting;
 mod json;
 mod patterns;
 mod resolve;
@@ -96,10 +97,11 @@ pub enum Body {
 /// Names, signatures and the body. A signature is `int4,text>bool`; `any...` repeats, `name:type,…` are columns of a result.
 type Entry = (&'static str, &'static str, Body);
 
-const ENTRIES: [&[Entry]; 8] = [
+const ENTRIES: [&[Entry]; 9] = [
     aggregates::ENTRIES,
     arithmetic::ENTRIES,
     arrays::ENTRIES,
+    formatting::ENTRIES,
     json::ENTRIES,
     patterns::ENTRIES,
     strings::ENTRIES,

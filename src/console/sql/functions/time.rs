@@ -148,7 +148,7 @@ fn clock_field(unit: &str, micros: i64) -> Option<Numeric> {
     Some(Numeric::scaled(digits.into(), scale))
 }
 
-fn date_field(unit: &str, days: i64) -> Option<i64> {
+pub(super) fn date_field(unit: &str, days: i64) -> Option<i64> {
     let (year, month, day) = calendar::civil(days);
     // A week belongs to the year of its Thursday.
     let thursday = days - calendar::weekday(days) + 3;

@@ -1,6 +1,5 @@
 //! A statement's tokens with what they stand for.
 
-use super::words::truncated;
 use crate::console::error::{Result, SqlError};
 use crate::console::sql::errors::{refuse, too_complex};
 use crate::console::statement::lexer::{Class, Lexer, Token, syntax_error};
@@ -33,7 +32,6 @@ fn value(text: &str, token: Token<'_>) -> Result<String> {
         (Class::Word, "b" | "x" | "n", [b'\'', ..]) => refuse(format_args!("constants like {}'…'", token.raw)),
         (Class::Word, "u", [b'&', b'\'' | b'"', ..]) => refuse("U& before quotes"),
         (Class::Quoted, "", _) => Err(syntax_error(text, token.at, "zero-length delimited identifier")),
-        (Class::Word | Class::Quoted, ..) => Ok(truncated(&value).to_owned()),
         _ => Ok(value),
     }
 }

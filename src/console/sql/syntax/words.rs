@@ -44,8 +44,3 @@ pub fn quoted(name: &str) -> String {
         && SPECIAL.binary_search(&name).is_err();
     if is_plain { name.to_owned() } else { format!("\"{}\"", name.replace('"', "\"\"")) }
 }
-
-/// As much of a name as PostgreSQL keeps.
-pub fn truncated(name: &str) -> &str {
-    &name[..name.floor_char_boundary(63)]
-}

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::console::error::{Result, SqlError};
 use crate::console::sql::errors::{bad_input, excerpt, out_of_range, refusal};
-use crate::console::sql::syntax::words::truncated;
+use crate::console::statement::lexer::truncated;
 use crate::pg_text::{Misfit, float, scalar};
 use std::borrow::Cow;
 

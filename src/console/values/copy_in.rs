@@ -1,0 +1,169 @@
+//! Rows as `COPY … FROM STDIN` brings them, in pieces of any size.
+
+use super::copy::SIGNATURE;
+use crate::console::database::Values;
+use crate::console::error::{Result, SqlError};
+use crate::console::statement::CopyFormat;
+use crate::console::statement::lexer::digits;
+use crate::limits::CONSOLE_MESSAGE_BYTES_MAX;
+use bytes::{Buf, Bytes, BytesMut};
+
+const BYTE_ORDER_MARK: &[u8] = b"\xEF\xBB\xBF";
+
+pub struct CopyReader<'a> {
+    format: &'a CopyFormat,
+    width: usize,
+    buffer: BytesMut,
+    /// No line ends within so many bytes of it, and whether a quote is open there.
+    searched: (usize, bool),
+    /// Lines or tuples so far, with the header.
+    lines: usize,
+    has_all: bool,
+    /// The mark of the end has come: what follows does not count.
+    is_over: bool,
+}
+
+impl<'a> CopyReader<'a> {
+    #[must_use]
+    pub fn new(format: &'a CopyFormat, width: usize) -> Self {
+        Self { format, width, buffer: BytesMut::new(), searched: (0, false), lines: 0, has_all: false, is_over: false }
+    }
+
+    /// `None` is the end.
+    pub fn feed(&mut self, data: Option<&[u8]>) {
+        self.has_all = data.is_none();
+        self.buffer.extend_from_slice(data.filter(|_| !self.is_over).unwrap_or_default());
+    }
+
+    /// The next row that has come whole.
+    ///
+    /// # Errors
+    /// It is not of the format, or not as wide as the table.
+    pub fn row(&mut self) -> Result<Option<Values>> {
+        let row = match self.format {
+            _ if self.is_over => return Ok(None),
+            CopyFormat::Binary => self.tuple()?,
+            CopyFormat::Lines { is_csv, has_header, delimiter, null } => {
+                let mut line = self.line(*is_csv);
+                if *has_header && self.lines == 1 && line.is_some() {
+                    line = self.line(*is_csv);
+                }
+                line.map(|line| fields(&line, *is_csv, *delimiter, null.as_bytes()))
+            }
+        };
+        match row {
+            Some(row) if row.len() < self.width => Err(self.malformed(0, "missing data for a column")),
+            Some(row) if row.len() > self.width => Err(self.malformed(0, "extra data after last expected column")),
+            None if self.is_over => Ok(None),
+            None if self.has_all && !self.buffer.is_empty() => Err(self.malformed(1, "the data ends within a row")),
+            None if self.buffer.len() > CONSOLE_MESSAGE_BYTES_MAX => Err(self.malformed(
+                1,
+                &format!("a row has more than {CONSOLE_MESSAGE_BYTES_MAX} bytes, or a quote is not closed"),
+            )),
+            row => Ok(row),
+        }
+    }
+
+    fn malformed(&self, ahead: usize, what: &str) -> SqlError {
+        SqlError::new("22P04", format!("{what}, in line {} of the COPY", self.lines + ahead))
+    }
+
+    fn line(&mut self, is_csv: bool) -> Option<Bytes> {
+        let (at, is_quoted) = &mut self.searched;
+        let ending = loop {
+            match self.buffer[*at..] {
+                // What they mean depends on the next byte.
+                [] | [b'\r' | b'\\'] if !self.has_all => return None,
+                [] if *at == 0 || *is_quoted => return None,
+                [] => break 0,
+                [b'\r', b'\n', ..] if !*is_quoted => break 2,
+                [b'\r' | b'\n', ..] if !*is_quoted => break 1,
+                [b'\\', _, ..] if !is_csv => *at += 2,
+                [byte, ..] => (*at, *is_quoted) = (*at + 1, *is_quoted != (is_csv && byte == b'"')),
+            }
+        };
+        let mut line = self.buffer.split_to(std::mem::take(at)).freeze();
+        self.buffer.advance(ending);
+        if self.lines == 0 && line.starts_with(BYTE_ORDER_MARK) {
+            line.advance(BYTE_ORDER_MARK.len());
+        }
+        (self.lines, self.is_over) = (self.lines + 1, line == b"\\."[..]);
+        Some(line).filter(|_| !self.is_over)
+    }
+
+    fn tuple(&mut self) -> Result<Option<Values>> {
+        if self.lines == 0 {
+            if self.buffer.len() < SIGNATURE.len() {
+                return Ok(None);
+            }
+            if !self.buffer.starts_with(SIGNATURE) {
+                return Err(self.malformed(1, "COPY file signature not recognized"));
+            }
+            self.buffer.advance(SIGNATURE.len());
+            self.lines = 1;
+        }
+        let mut rest = &self.buffer[..];
+        let Ok(count) = rest.try_get_i16() else { return Ok(None) };
+        self.is_over = count == -1;
+        let value = |_| match usize::try_from(rest.try_get_i32().ok()?) {
+            Ok(length) => rest.split_off(..length).map(Some),
+            Err(_) => Some(None),
+        };
+        let Some(row) = (0..count).map(value).collect::<Option<Vec<_>>>().filter(|_| !self.is_over) else {
+            return Ok(None);
+        };
+        let (row, left) = (row.into_iter().map(|value| value.map(Bytes::copy_from_slice)).collect(), rest.len());
+        self.buffer.advance(self.buffer.len() - left);
+        self.lines += 1;
+        Ok(Some(row))
+    }
+}
+
+fn fields(mut line: &[u8], is_csv: bool, delimiter: u8, null: &[u8]) -> Values {
+    let mut values = Values::new();
+    loop {
+        let start = line;
+        let value = if is_csv { csv_field(&mut line, delimiter) } else { text_field(&mut line, delimiter) };
+        values.push((start[..start.len() - line.len()] != *null).then(|| value.into()));
+        if line.split_off_first().is_none() {
+            return values;
+        }
+    }
+}
+
+fn csv_field(line: &mut &[u8], delimiter: u8) -> Vec<u8> {
+    let (mut value, mut is_quoted) = (Vec::new(), false);
+    while let [byte, rest @ ..] = *line
+        && (is_quoted || *byte != delimiter)
+    {
+        *line = rest;
+        match (byte, rest) {
+            (b'"', [b'"', ..]) if is_quoted => value.extend(line.split_off_first()),
+            (b'"', _) => is_quoted = !is_quoted,
+            _ => value.push(*byte),
+        }
+    }
+    value
+}
+
+fn text_field(line: &mut &[u8], delimiter: u8) -> Vec<u8> {
+    let mut value = Vec::new();
+    while let [byte, rest @ ..] = *line
+        && *byte != delimiter
+    {
+        *line = rest;
+        match (byte, rest) {
+            (b'\\', [b'0'..=b'7', ..]) => value.extend(digits(line, 8, 1..=3).map(|byte| byte as u8)),
+            (b'\\', [letter, rest @ ..]) => {
+                *line = rest;
+                value.push(match b"btnvfr".iter().position(|name| name == letter) {
+                    Some(place) => 0x08 + place as u8,
+                    None if *letter == b'x' => digits(line, 16, 1..=2).map_or(b'x', |byte| byte as u8),
+                    None => *letter,
+                });
+            }
+            _ => value.push(*byte),
+        }
+    }
+    value
+}
