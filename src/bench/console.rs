@@ -20,8 +20,8 @@ pub struct ConsoleArgs {
     /// Rows of the table
     #[arg(long, value_name = "N", default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(100..=100_000_000))]
     pub rows: u32,
-    /// Times that each is measured; the fastest counts
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
+    /// Times that each is measured; of a query, the fastest counts
+    #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..))]
     pub turns: u32,
     /// Where initdb and postgres are
     #[arg(long, value_name = "DIR", default_value = "/usr/lib/postgresql/15/bin")]
@@ -160,10 +160,11 @@ async fn round_is_seen(watcher: &Client, round: i64) -> io::Result<()> {
     until(async || Ok(!values(watcher, &seen).await?.is_empty())).await
 }
 
-/// From the commit of an update of half of the rows until it is seen.
+/// From the commit of an update of half of the rows until it is seen, on average. The store merges its files now and then, so the
+/// fastest turn would say little; and each side goes first as often.
 async fn replication(args: &ConsoleArgs, source: &BenchSession, watcher: &Client, url: &str) -> io::Result<Point> {
-    let mut times = [f64::MAX; 2];
-    for (round, side) in (0..args.turns).flat_map(|_| [0, 1]).enumerate() {
+    let mut times = [0.0; 2];
+    for (round, side) in (0..args.turns as usize).flat_map(|turn| [turn % 2, 1 - turn % 2]).enumerate() {
         let busy = connect(url).await?;
         let cancel = busy.cancel_token();
         let endless = (side == 0).then(|| tokio::spawn(async move { values(&busy, ENDLESS).await }));
@@ -176,7 +177,7 @@ async fn replication(args: &ConsoleArgs, source: &BenchSession, watcher: &Client
             .await?;
         let begun = Instant::now();
         round_is_seen(watcher, round as i64).await?;
-        times[side] = times[side].min(milliseconds(begun));
+        times[side] += milliseconds(begun) / f64::from(args.turns);
         if let Some(endless) = endless {
             if endless.is_finished() {
                 return Err(io::Error::other(format!("the endless query has ended: {:?}", endless.await?)));

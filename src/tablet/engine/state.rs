@@ -14,6 +14,7 @@ use super::parts::local_collect::LocalCollection;
 use super::parts::lookup::Lookup;
 use super::parts::removals::Removals;
 use super::parts::row_cache::RowCache;
+use super::parts::runs::RunBuilder;
 use super::parts::schemas::Schemas;
 use super::parts::shared::Shared;
 use super::parts::step::Step;
@@ -87,6 +88,8 @@ pub(super) struct TabletState<S> {
     pub(super) removals: Removals,
     pub(super) wal: OwnWal,
     pub(super) local: LocalCollection,
+    /// Local records that the next barrier or Apply stores.
+    pub(super) local_run: RunBuilder,
     /// The time of the last local commit that is applied.
     pub(super) local_applied: HybridTime,
     pub(super) partly_applied: Option<PartlyApplied>,
@@ -137,6 +140,7 @@ impl<S: Store> TabletState<S> {
             removals: Removals::recover(&store)?,
             wal,
             local,
+            local_run: RunBuilder::default(),
             local_applied: local_applied.unwrap_or_default(),
             partly_applied: None,
             store,

@@ -257,6 +257,7 @@ async fn serve<S: Store>(mut tablets: Vec<TabletState<S>>, mut queue: mpsc::Rece
 
 /// One barrier for all tablets: they share the storage.
 fn barrier<S: Store>(tablets: &mut [TabletState<S>]) -> Result<(), TabletError> {
+    tablets.iter_mut().try_for_each(TabletState::write_local_run)?;
     let synced = tablets.first().map_or(Ok(()), |tablet| tablet.store.sync());
     if !planted(Bug::FailedBarrierForgotten) {
         synced?;

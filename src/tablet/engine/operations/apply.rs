@@ -34,6 +34,7 @@ impl<S: Store> TabletState<S> {
             return Err(TabletError::HeardOther { heard: self.heard.position, follows: batch.follows });
         }
         check_positions(&batch)?;
+        self.write_local_run()?;
         self.copies.await_parts(&batch.awaited);
         let applied = self.apply_some(&mut batch);
         self.copies.await_parts(&[]);

@@ -13,7 +13,7 @@ use crate::tablet::engine::parts::step::{Step, WalPosition};
 use crate::tablet::engine::parts::wal::WalTransaction;
 use crate::tablet::engine::state::TabletState;
 use crate::tablet::format::{ProvisionalRecord, Raw, StoredOp, StoredVersion, StoredWrite, encode};
-use crate::tablet::store::{Space, Store};
+use crate::tablet::store::{Space, Store, StoreBatch};
 use crate::tablet::{ApplyBatch, Result, TabletError, keys};
 
 /// A large transaction that is being applied, a record with each call.
@@ -34,7 +34,7 @@ struct LocalCommit {
 }
 
 impl<S: Store> TabletState<S> {
-    pub(crate) fn store_local(&mut self, LocalBatch { transaction, follows, writes, .. }: LocalBatch) -> Result {
+    pub(crate) fn store_local(&mut self, LocalBatch { transaction, follows, last, writes }: LocalBatch) -> Result {
         self.fencing.admit_decisions(&self.store, transaction.node)?;
         if transaction < self.local.horizon.ended_below {
             return Err(TabletError::Refused("the transaction has ended".into()));
@@ -50,13 +50,30 @@ impl<S: Store> TabletState<S> {
             )));
         }
         let stored: Vec<_> = writes.iter().map(stored_write).collect();
-        let (writes, value) = (stored.len() as u64, encode(&ProvisionalRecord::Writes(stored))?);
-        let bytes = value.len() as u64;
-        put_one(&self.store, keys::provisional(id, held), value)?;
+        let (writes, record) = (stored.len() as u64, ProvisionalRecord::Writes(stored));
+        let may_share = last && follows == 0 && self.shared.runs().are_below(id);
+        let bytes = match if may_share { self.local_run.take(id.opened, &record)? } else { None } {
+            Some(bytes) => bytes,
+            None => {
+                let value = encode(&record)?;
+                let bytes = value.len() as u64;
+                put_one(&self.store, keys::provisional(id, held), value).map(|()| bytes)?
+            }
+        };
         self.branches.change(id, |branch| {
             (branch.records, branch.writes, branch.bytes) = (held + 1, branch.writes + writes, branch.bytes + bytes);
             Ok(())
         })
+    }
+
+    /// Stores the small records that have gathered. They wait for one barrier, so they may share a key.
+    pub(crate) fn write_local_run(&mut self) -> Result {
+        if self.local_run.is_empty() {
+            return Ok(());
+        }
+        let mut changes = StoreBatch::default();
+        let new_runs = std::mem::take(&mut self.local_run).write(SourceTabletId::LOCAL, &mut changes)?;
+        self.write_with_runs(changes, new_runs)
     }
 
     fn commit_here(&self, Decided { position, work }: &Decided) -> Option<LocalCommit> {

@@ -3,7 +3,7 @@
 use crate::planted::{Bug, planted};
 use crate::record::{BranchId, OpId, WriteOp};
 use crate::tablet::engine::parts::keyspace::check_keys;
-use crate::tablet::engine::parts::runs::RunBuilder;
+use crate::tablet::engine::parts::runs::{Run, RunBuilder};
 use crate::tablet::engine::state::TabletState;
 use crate::tablet::format::{Mark, ProvisionalRecord, encode, encoded_rows, stored_writes};
 use crate::tablet::store::{Space, Store, StoreBatch};
@@ -50,12 +50,17 @@ impl<S: Store> TabletState<S> {
         }
         changes.put(Space::Undecided, keys::mark(batch.stream), encode(&mark)?);
         let new_runs = gathered.write(batch.stream, &mut changes)?;
-        let dissolved = self.shared.runs().make_room(self.store.run_bytes_in_memory(), &mut changes)?;
-        self.store.write(changes)?;
-        self.shared.runs().written(new_runs, dissolved);
+        self.write_with_runs(changes, new_runs)?;
         self.fencing.stored(batch.stream, mark);
         let conflicts = if asked { self.conflicts.of(&self.shared, &self.branches, &written)? } else { Vec::new() };
         Ok(Stored { mark: batch.upto, conflicts })
+    }
+
+    pub(crate) fn write_with_runs(&self, mut changes: StoreBatch, new_runs: Vec<(BranchId, Run)>) -> Result {
+        let dissolved = self.shared.runs().make_room(self.store.run_bytes_in_memory(), &mut changes)?;
+        self.store.write(changes)?;
+        self.shared.runs().written(new_runs, dissolved);
+        Ok(())
     }
 
     /// Adds what a batch brings of a branch: its small first record to those that are gathered for runs, everything else under

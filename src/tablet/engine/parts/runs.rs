@@ -129,6 +129,11 @@ impl Runs {
         self.find(branch).is_some()
     }
 
+    /// Whether a run that begins with this branch would overlap no other.
+    pub(crate) fn are_below(&self, branch: BranchId) -> bool {
+        self.runs.range(branch..).next().is_none_or(|(id, _)| id.stream != branch.stream)
+    }
+
     /// Whether a branch has more records than one.
     pub(crate) fn is_continued(&self, branch: BranchId) -> bool {
         self.continued.contains(&branch)
@@ -273,6 +278,10 @@ pub(crate) struct RunBuilder {
 }
 
 impl RunBuilder {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.branches.is_empty()
+    }
+
     /// Takes the record of a branch that begins in the batch, if it is small; its bytes then.
     pub(crate) fn take(&mut self, opened: OpId, record: &ProvisionalRecord<'_>) -> Result<Option<u64>> {
         let (ProvisionalRecord::Writes(writes) | ProvisionalRecord::Numbered(_, writes)) = record else {
