@@ -66,12 +66,13 @@ pub async fn console(args: &ConsoleArgs, out: &mut (impl Write + Send)) -> io::R
     until(async || Ok(values(&both[0], &last).await.is_ok_and(|found| !found.is_empty()))).await?;
 
     let session_bytes = idle_session_bytes(&daemon, &url).await?;
+    print(args, &point_reads(args, &both, "prepared point read, not cached", true).await?, out)?;
     print(args, &aggregate(1, &both, "the first sum, of rows that are not cached", SUM).await?, out)?;
     for (name, query) in AGGREGATES {
         print(args, &aggregate(args.turns, &both, name, query).await?, out)?;
     }
-    for is_prepared in [true, false] {
-        print(args, &point_reads(args, &both, is_prepared).await?, out)?;
+    for (name, is_prepared) in [("prepared point read", true), ("point read", false)] {
+        print(args, &point_reads(args, &both, name, is_prepared).await?, out)?;
     }
     source.run("UPDATE accounts SET balance = balance + 1 WHERE id % 100 = 0; INSERT INTO rounds VALUES (-1)").await?;
     round_is_seen(&both[0], -1).await?;
@@ -137,7 +138,12 @@ async fn aggregate(turns: u32, both: &[Client; 2], name: &'static str, query: &s
     Ok(Point { name, baseline: "PostgreSQL", times })
 }
 
-async fn point_reads(args: &ConsoleArgs, both: &[Client; 2], is_prepared: bool) -> io::Result<Point> {
+async fn point_reads(
+    args: &ConsoleArgs,
+    both: &[Client; 2],
+    name: &'static str,
+    is_prepared: bool,
+) -> io::Result<Point> {
     let (mut times, reads) = ([f64::MAX; 2], args.rows.min(10_000));
     for side in (0..args.turns).flat_map(|_| [0, 1]) {
         let query = "SELECT owner, balance FROM accounts WHERE id = ";
@@ -152,7 +158,7 @@ async fn point_reads(args: &ConsoleArgs, both: &[Client; 2], is_prepared: bool) 
         }
         times[side] = times[side].min(milliseconds(begun) / f64::from(reads));
     }
-    Ok(Point { name: if is_prepared { "prepared point read" } else { "point read" }, baseline: "PostgreSQL", times })
+    Ok(Point { name, baseline: "PostgreSQL", times })
 }
 
 async fn round_is_seen(watcher: &Client, round: i64) -> io::Result<()> {

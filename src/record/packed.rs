@@ -192,6 +192,17 @@ impl PackedRows {
         Some(PackedRow { key: &self.bytes[start..key_end], row: &self.bytes[key_end..end], time })
     }
 
+    /// Of rows in key order.
+    #[must_use]
+    pub fn find(&self, key: &[u8]) -> Option<PackedRow<'_>> {
+        let (mut low, mut high) = (0, self.len());
+        while low < high {
+            let middle = low.midpoint(high);
+            if self.get(middle)?.key < key { low = middle + 1 } else { high = middle }
+        }
+        self.get(low).filter(|row| row.key == key)
+    }
+
     #[must_use]
     pub fn last(&self) -> Option<PackedRow<'_>> {
         self.get(self.len().checked_sub(1)?)

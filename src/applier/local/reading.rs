@@ -13,7 +13,7 @@ use crate::tablet::{KeyRange, LocalRead, LocalRows, ReadRequest};
 use bytes::Bytes;
 use byteview::ByteView;
 use futures::FutureExt;
-use futures::future::try_join_all;
+use futures::future::{try_join, try_join_all};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,10 +26,11 @@ impl LocalTransaction {
         if let AnyTable::Local(_) = table {
             return Ok(self.rows_of(table.id(), &[&key.0], true).await?.pop().flatten());
         }
-        let at = self.replicated_point(table).await?;
+        let at = self.replicated.clone()?;
         let request =
             ReadRequest { table: table.id(), at, key: Some(key.clone()), after: None, history: false, max_bytes: 0 };
-        let page = self.read_replicated(self.reach.place_of(table.id(), &key.0)?, request).await?;
+        let read = self.read_replicated(self.reach.place_of(table.id(), &key.0)?, request);
+        let (_, page) = try_join(self.replicated_point(table), read).await?;
         Ok(page.get(0).map(|found| found.row.into()))
     }
 

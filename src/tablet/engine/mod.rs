@@ -120,6 +120,9 @@ impl<S: Store> TabletLeader for Engine<S> {
 
     async fn read_packed(&self, request: ReadRequest) -> Result<PackedRows> {
         self.hear(request.at.position).await?;
+        if let Some(page) = read::cached(&self.shared, &request) {
+            return self.queue.check().map(|()| page);
+        }
         self.read_beside(request.key.is_none(), move |shared| read::packed(shared, &request)).await
     }
 

@@ -77,7 +77,7 @@ impl ChangedKeys {
 pub(crate) struct Scan {
     pub(crate) table: TableId,
     pub(crate) at: ReadPoint,
-    /// The read point sees all of the table's.
+    /// A page is kept only where the read point sees all of the table's.
     pub(crate) truncations: Arc<Truncations>,
 }
 
@@ -112,6 +112,14 @@ struct Held {
 }
 
 impl Held {
+    fn is_before(&self, scan: &Scan) -> bool {
+        self.at.position <= scan.at.position && self.at.time <= scan.at.time
+    }
+
+    fn has_truncations_of(&self, scan: &Scan) -> bool {
+        Arc::ptr_eq(&self.truncations, &scan.truncations)
+    }
+
     fn bytes(&self) -> usize {
         PAGE_OVERHEAD_BYTES + self.rows.memory()
     }
@@ -182,6 +190,19 @@ impl PageCache {
         }
     }
 
+    /// The row of one key, if a page can say that it has this one or none. It does not block.
+    pub(crate) fn row(&self, scan: &Scan, key: &[u8]) -> Option<PackedRows> {
+        let (pages, key) = (self.pages.try_lock()?, ByteView::from(key));
+        let (_, page) = pages.tables.get(&scan.table)?.range::<ByteView, _>(..&key).next_back()?;
+        let held = page.held.as_ref().filter(|held| held.is_before(scan) && held.has_truncations_of(scan))?;
+        let is_unchanged = !page.changed.are_too_many && !page.changed.keys.contains(&key);
+        (is_unchanged && page.through.as_ref().is_none_or(|last| key <= *last)).then(|| {
+            let mut found = PackedRows::default();
+            held.rows.find(&key).into_iter().for_each(|row| found.push(row));
+            found
+        })
+    }
+
     /// Versions are about to be written or deleted; tell [`Self::written`] once they are.
     pub(crate) fn writing<'a>(&self, versions: impl Iterator<Item = &'a [u8]>) -> Written {
         let tables: Vec<_> = self.pages.lock().tables.keys().copied().collect();
@@ -226,11 +247,10 @@ impl Pages {
         let covering = pages.range_mut::<ByteView, _>((Unbounded, Included(after))).next_back();
         if let Some((start, page)) = covering.filter(|(_, page)| page.through.as_ref().is_none_or(|last| after < last))
         {
-            let held =
-                page.held.take_if(|held| held.at.position <= scan.at.position && held.at.time <= scan.at.time)?;
+            let held = page.held.take_if(|held| held.is_before(scan))?;
             self.bytes -= held.bytes();
             let changed = std::mem::take(&mut page.changed);
-            let is_good = Arc::ptr_eq(&held.truncations, &scan.truncations)
+            let is_good = held.has_truncations_of(scan)
                 && changed.are_few_for(&held.rows)
                 && held.rows.bytes() <= 2 * SCAN_PAGE_BYTES;
             if is_good {
@@ -311,3 +331,6 @@ fn patched(reader: &impl RowReader, table: TableId, before: &PackedRows, changed
     before.for_each(|row| found.rows.push(row));
     Ok(found)
 }
+
+#[cfg(test)]
+mod tests;

@@ -60,6 +60,14 @@ pub(crate) fn packed<S: Store>(shared: &Shared<S>, request: &ReadRequest) -> Res
     open()?.rows(from, &below, &mut found).map(|()| found.rows)
 }
 
+/// As [`packed`], where the page cache has the one key that is asked for. It does not block.
+pub(crate) fn cached<S>(shared: &Shared<S>, request: &ReadRequest) -> Option<PackedRows> {
+    let (&ReadRequest { table, at, .. }, kept) = (request, shared.kept());
+    let key = request.key.as_ref().filter(|_| !request.history && request.after.is_none() && !table.is_local())?;
+    let is_kept = kept.position <= at.position && kept.time <= at.time;
+    shared.store.pages.row(&Scan { table, at, truncations: shared.truncations() }, &key.0).filter(|_| is_kept)
+}
+
 /// Of the versions that a request asks for.
 fn bounds(request: &ReadRequest) -> (Vec<u8>, Vec<u8>) {
     let (mut from, mut below) = keys::table_versions(request.table);
