@@ -585,6 +585,8 @@ pub const LOCAL_IDS_AHEAD: Duration = Duration::from_secs(3);
 pub const LOCAL_KEYS_AT_ONCE: usize = 4_096;
 /// Bytes of a page of an ordered scan. Each tablet has one in work and one on its way, and they should stay in the processor's cache.
 pub const SCAN_PAGE_BYTES: usize = 128 << 10;
+/// How long a transaction's first read waits for safe time to reach a copy that has been shown.
+pub const SHOWN_COPY_PATIENCE: Duration = Duration::from_secs(5);
 /// Tablets of one storage that are scanned side by side.
 pub const SCAN_THREADS: usize = 4;
 /// `read_cache` where nobody says otherwise: the pages of about two million narrow rows, and a quarter of a million single rows.

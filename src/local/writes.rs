@@ -32,15 +32,22 @@ impl Pending {
 /// A scan holds them as they were when it began.
 pub type TableWrites = Arc<BTreeMap<ByteView, Pending>>;
 
+#[derive(Clone, Debug)]
+struct Undo {
+    after: Savepoint,
+    /// The place of the key's table.
+    place: usize,
+    key: ByteView,
+    earlier: Option<Pending>,
+}
+
 #[derive(Clone, Debug, Default)]
 pub struct Writes {
     tables: SmallVec<[(Arc<Shape>, TableWrites); 2]>,
     bytes: usize,
     last_savepoint: Savepoint,
-    /// The last one that has writes after it.
-    last_written: Savepoint,
-    /// Writes whose place was taken after a savepoint, and which that was.
-    replaced: Vec<(Savepoint, TableId, ByteView, Pending)>,
+    /// For each key's first write after a savepoint, oldest first.
+    undos: Vec<Undo>,
 }
 
 impl Writes {
@@ -77,12 +84,12 @@ impl Writes {
             self.tables.push((Arc::clone(shape), TableWrites::default()));
         }
         let (bytes, row_bytes) = (Self::bytes_of(&write), write.row.len());
-        let pending = Pending { row: write.row, deletes: write.deletes, after: self.last_savepoint };
-        self.last_written = self.last_savepoint;
-        self.bytes = match Arc::make_mut(&mut self.tables[place].1).insert(write.key.clone(), pending) {
-            Some(earlier) if earlier.after == self.last_savepoint => self.bytes + row_bytes - earlier.row.len(),
+        let (key, after) = (write.key, self.last_savepoint);
+        let pending = Pending { row: write.row, deletes: write.deletes, after };
+        self.bytes = match Arc::make_mut(&mut self.tables[place].1).insert(key.clone(), pending) {
+            Some(earlier) if earlier.after == after => self.bytes + row_bytes - earlier.row.len(),
             earlier => {
-                self.replaced.extend(earlier.map(|earlier| (self.last_savepoint, write.table, write.key, earlier)));
+                self.undos.extend((after > Savepoint::default()).then_some(Undo { after, place, key, earlier }));
                 self.bytes + bytes
             }
         };
@@ -95,26 +102,19 @@ impl Writes {
 
     /// Takes back what was written after a savepoint.
     pub fn roll_back_to(&mut self, savepoint: Savepoint) {
-        if self.last_written < savepoint {
-            return;
+        if savepoint == Savepoint::default() {
+            *self = Self { last_savepoint: self.last_savepoint, ..Self::default() };
         }
-        self.last_written = Savepoint(savepoint.0.saturating_sub(1));
-        let restored = self.replaced.split_off(self.replaced.partition_point(|(after, ..)| *after < savepoint));
-        let is_gone = |key: &ByteView, write: &Pending, bytes: &mut usize| {
-            *bytes -=
-                if write.after < savepoint { 0 } else { LOCAL_WRITE_OVERHEAD_BYTES + key.len() + write.row.len() };
-            write.after >= savepoint
-        };
-        for (_, writes) in &mut self.tables {
-            Arc::make_mut(writes).retain(|key, write| !is_gone(key, write, &mut self.bytes));
+        while let Some(Undo { place, key, earlier, .. }) = self.undos.pop_if(|undo| undo.after >= savepoint) {
+            let (writes, key_bytes) = (Arc::make_mut(&mut self.tables[place].1), key.len());
+            let gone = match earlier {
+                Some(earlier) => writes.insert(key, earlier),
+                None => writes.remove(&key),
+            };
+            self.bytes -= gone.map_or(0, |gone| LOCAL_WRITE_OVERHEAD_BYTES + key_bytes + gone.row.len());
         }
-        for (_, table, key, write) in restored {
-            let writes = self.tables.iter_mut().find(|(shape, _)| shape.id() == table);
-            if let Some((_, writes)) = writes.filter(|_| !is_gone(&key, &write, &mut self.bytes)) {
-                Arc::make_mut(writes).insert(key, write);
-            }
-        }
-        self.tables.retain(|(_, writes)| !writes.is_empty());
+        // Tables stand in the order of their first writes.
+        self.tables.truncate(self.tables.iter().take_while(|(_, writes)| !writes.is_empty()).count());
     }
 
     pub fn tables(&self) -> impl Iterator<Item = &Arc<Shape>> {

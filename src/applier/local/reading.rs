@@ -1,11 +1,12 @@
 //! What a transaction reads.
 
-use super::reach::{patiently, tablet_error};
+use super::reach::{Reach, patiently, tablet_error};
 use super::scan::{PageOf, RowScan};
 use super::table::AnyTable;
 use super::transaction::LocalTransaction;
+use crate::applier::reader::ASKED_AGAIN_AFTER;
 use crate::coordinator::ReadPoint;
-use crate::limits::{LOCAL_KEYS_AT_ONCE, READ_PATIENCE_MS, SCAN_PAGE_BYTES};
+use crate::limits::{LOCAL_KEYS_AT_ONCE, READ_PATIENCE_MS, SCAN_PAGE_BYTES, SHOWN_COPY_PATIENCE};
 use crate::local::{LocalError, Lookup, Reason};
 use crate::planted::{Bug, planted};
 use crate::record::{Key, LogPosition, PackedRow, PackedRows, TableId};
@@ -16,6 +17,7 @@ use futures::FutureExt;
 use futures::future::{try_join, try_join_all};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::{Instant, sleep};
 
 impl LocalTransaction {
     /// The packed row of a key: see [`AnyTable::values`].
@@ -26,11 +28,17 @@ impl LocalTransaction {
         if let AnyTable::Local(_) = table {
             return Ok(self.rows_of(table.id(), &[&key.0], true).await?.pop().flatten());
         }
-        let at = self.replicated.clone()?;
-        let request =
-            ReadRequest { table: table.id(), at, key: Some(key.clone()), after: None, history: false, max_bytes: 0 };
-        let read = self.read_replicated(self.reach.place_of(table.id(), &key.0)?, request);
-        let (_, page) = try_join(self.replicated_point(table), read).await?;
+        let place = self.reach.place_of(table.id(), &key.0)?;
+        let read = |at| {
+            let key = Some(key.clone());
+            self.read_replicated(
+                place,
+                ReadRequest { table: table.id(), at, key, after: None, history: false, max_bytes: 0 },
+            )
+        };
+        let likely = self.fixed.get().copied().map_or_else(|| self.replicated.clone(), Ok)?;
+        let (at, page) = try_join(self.replicated_point(table), read(likely)).await?;
+        let page = if at == likely { page } else { read(at).await? };
         Ok(page.get(0).map(|found| found.row.into()))
     }
 
@@ -147,15 +155,35 @@ impl LocalTransaction {
         place: usize,
         after: Option<Key>,
     ) -> Result<PackedRows, LocalError> {
-        let at = if after.is_none() { self.replicated_point(table).await? } else { self.replicated.clone()? };
+        let at = self.replicated_point(table).await?;
         let request =
             ReadRequest { table: table.id(), at, key: None, after, history: false, max_bytes: SCAN_PAGE_BYTES };
         self.read_replicated(place, request).await
     }
 
+    /// Where replicated tables are read, if this one is whole there. The log cannot say so of a point before the table's last copy
+    /// was shown, so it is asked once.
     async fn replicated_point(&self, table: &AnyTable) -> Result<ReadPoint, LocalError> {
-        let at = self.replicated.clone()?;
-        self.reach.leader.check_readable(table.name(), at).await?;
+        let at = *self.fixed.get_or_try_init(|| self.first_point(table)).await?;
+        if !self.progress.lock().readable.contains(&table.id()) {
+            self.reach.leader.check_readable(table.name(), at).await?;
+            self.progress.lock().readable.push(table.id());
+        }
+        Ok(at)
+    }
+
+    /// The point of the transaction's begin. Where a copy has been shown just now, safe time is a moment behind, and is waited for.
+    async fn first_point(&self, table: &AnyTable) -> Result<ReadPoint, LocalError> {
+        let (Reach { leader, reader, .. }, mut at, begun) = (&*self.reach, self.replicated.clone()?, Instant::now());
+        while let Err(refusal) = leader.check_readable(table.name(), at).await {
+            let is_patient = self.is_at_safe && refusal.passes() && begun.elapsed() < SHOWN_COPY_PATIENCE;
+            if !is_patient || leader.check_readable(table.name(), reader.latest()?).await.is_err() {
+                return Err(refusal.into());
+            }
+            sleep(ASKED_AGAIN_AFTER).await;
+            at = reader.safe()?;
+        }
+        self.progress.lock().readable.push(table.id());
         Ok(at)
     }
 

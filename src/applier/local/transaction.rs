@@ -20,6 +20,9 @@ pub struct LocalTransaction {
     pub(super) snapshot: ReadPoint,
     /// And replicated ones. They do not expire with the transaction: their tablets keep history by themselves.
     pub(super) replicated: Result<ReadPoint, NotReady>,
+    /// Where they are read, from the first read on: see [`Self::replicated_point`].
+    pub(super) fixed: tokio::sync::OnceCell<ReadPoint>,
+    pub(super) is_at_safe: bool,
     pub(super) is_past: bool,
     catalogue: LocalCatalogue,
     pub(super) progress: Mutex<Progress>,
@@ -33,6 +36,8 @@ pub(super) struct Progress {
     /// Bytes of `local.memory` that it has taken.
     pub(super) held: usize,
     id: Option<LocalTransactionId>,
+    /// Replicated tables that were found whole.
+    pub(super) readable: Vec<TableId>,
     /// What every call answers from now on.
     pub(super) end: Option<LocalError>,
 }
@@ -54,6 +59,8 @@ impl LocalTransaction {
             snapshot,
             // After the snapshot: what a commit in it has read of replicated tables is never newer than this.
             replicated: reach.reader.point(at),
+            fixed: tokio::sync::OnceCell::new(),
+            is_at_safe: time.is_none() && at == ScanAt::Safe,
             is_past: time.is_some(),
             catalogue: reach.book.catalogue(),
             progress: Mutex::default(),

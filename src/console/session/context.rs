@@ -5,7 +5,7 @@ use crate::console::Console;
 use crate::console::database::{Database, Transaction};
 use crate::console::engine::{Context, View};
 use crate::console::error::{Result, SqlError};
-use crate::console::settings::Settings;
+use crate::console::settings::{Changes, Settings};
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -82,6 +82,17 @@ impl Shared {
         }
         settings.put((name, value), is_local);
         Ok(())
+    }
+
+    /// The transaction's moment stays, and so does the setting that it came from.
+    pub fn roll_back_settings(&self, changes: &Changes) {
+        let has_read = self.has_transaction();
+        let mut settings = self.settings.lock();
+        let read_point = settings.get("read_point").to_owned();
+        settings.roll_back_to(changes);
+        if has_read && settings.get("read_point") != read_point {
+            settings.put(("read_point".into(), read_point), true);
+        }
     }
 
     pub fn needs(&self, needed: Role, what: &str) -> Result {

@@ -13,6 +13,7 @@ use crate::console::values::copy::Copier;
 use crate::console::values::copy_in::CopyReader;
 use crate::limits::CONSOLE_COPY_BATCH;
 use crate::postgres::quote;
+use bytes::Bytes;
 use std::sync::Arc;
 
 /// Rows on their way into a table. They are written by `INSERT`s, so defaults, types and errors are the same.
@@ -59,7 +60,11 @@ impl Session {
         check_protocol(client)?;
         let columns: Vec<_> = inner.fields.iter().flat_map(|fields| fields.iter()).map(|it| quote(&it.name)).collect();
         let (width, is_binary) = (columns.len().max(1), asked.format == CopyFormat::Binary);
-        let head = format!("INSERT INTO {} ({}) VALUES ", asked.table, columns.join(", "));
+        let head = format!("INSERT INTO {} ({})", asked.table, columns.join(", "));
+        // A table that takes no rows says so before any are sent.
+        let nothing =
+            self.prepare(&Query { text: format!("{head} {} LIMIT 0", asked.columns.text), before: None }, &[]).await?;
+        self.watch.over(nothing.execute(&[], &self.context())).await?;
         let formats = Formats(vec![is_binary]);
         let mut batch = Batch { head, width, formats, values: Values::new(), bytes: 0, insert: None, written: 0 };
         let (mut reader, mut has_ended) = (CopyReader::new(&asked.format, width), false);
@@ -72,31 +77,45 @@ impl Session {
                 batch.bytes += row.iter().flatten().map(|value| value.len()).sum::<usize>();
                 batch.values.extend(row);
                 if batch.values.len() >= CONSOLE_COPY_BATCH.0 || batch.bytes >= CONSOLE_COPY_BATCH.1 {
-                    self.insert(&mut batch).await?;
+                    self.write_batch(&mut batch).await?;
                 }
             }
         }
         if !batch.values.is_empty() {
-            self.insert(&mut batch).await?;
+            self.write_batch(&mut batch).await?;
         }
         Ok(format!("COPY {}", batch.written))
     }
 
-    async fn insert(&mut self, batch: &mut Batch) -> Result {
-        let (values, first) = (std::mem::take(&mut batch.values), batch.written + 1);
+    async fn write_batch(&mut self, batch: &mut Batch) -> Result {
+        let values = std::mem::take(&mut batch.values);
+        batch.bytes = 0;
+        match self.insert(batch, &values).await {
+            // Nothing of them was written: row by row the one is found that is wrong.
+            Err(error) if ["22", "23"].iter().any(|class| error.code.starts_with(class)) => {
+                for row in values.chunks(batch.width) {
+                    let detail = Some(format!("COPY, row {}.", batch.written + 1));
+                    self.insert(batch, row).await.map_err(|error| SqlError { detail, ..error })?;
+                }
+                Err(error)
+            }
+            written => written,
+        }
+    }
+
+    async fn insert(&mut self, batch: &mut Batch, values: &[Option<Bytes>]) -> Result {
         let insert = match batch.insert.take().filter(|last| last.description().parameters.len() == values.len()) {
             Some(last) => last,
             None => {
                 let parameters: Vec<_> = (1..=values.len()).map(|number| format!("${number}")).collect();
                 let rows: Vec<_> = parameters.chunks(batch.width).map(|row| format!("({})", row.join(", "))).collect();
-                self.prepare(&Query { text: batch.head.clone() + &rows.join(", "), before: None }, &[]).await?
+                self.prepare(&Query { text: format!("{} VALUES {}", batch.head, rows.join(", ")), before: None }, &[])
+                    .await?
             }
         };
-        (batch.written, batch.bytes) = (batch.written + values.len() / batch.width, 0);
-        let placed = |error| SqlError { detail: Some(format!("COPY, rows {first} to {}.", batch.written)), ..error };
-        let values = in_text((values, batch.formats.clone()), &insert.description().parameters).map_err(placed)?;
-        self.watch.over(insert.execute(&values, &self.context())).await.map_err(placed)?;
-        batch.insert = Some(insert);
+        let texts = in_text((values.to_vec(), batch.formats.clone()), &insert.description().parameters)?;
+        self.watch.over(insert.execute(&texts, &self.context())).await?;
+        (batch.insert, batch.written) = (Some(insert), batch.written + values.len() / batch.width);
         Ok(())
     }
 }

@@ -45,7 +45,7 @@ impl Session {
         let place = self.place_of(name)?;
         self.savepoints.truncate(place + 1);
         let Savepoint { operation, writes, ref settings, portals, .. } = self.savepoints[place];
-        self.shared.lock_settings().roll_back_to(settings);
+        self.shared.roll_back_settings(settings);
         self.portals.retain(|_, portal| portal.number <= portals);
         if operation != Operation::SingleStatement {
             self.recorded = None;

@@ -121,8 +121,12 @@ fn whole_table(parser: &mut Parser<'_>) -> Result<(Query, Option<String>)> {
 fn copy_format(options: &[(String, String)]) -> Result<CopyFormat> {
     let format = options.iter().rfind(|(name, _)| name == "format").map(|(_, value)| value.to_ascii_lowercase());
     let is_csv = format.as_deref() == Some("csv");
-    if format.as_deref() == Some("binary") && options.len() == 1 {
-        return Ok(CopyFormat::Binary);
+    if format.as_deref() == Some("binary") {
+        let other = options
+            .iter()
+            .find(|(name, value)| name != "format" && (name != "header" || read::flag(value) != Some(false)));
+        return other
+            .map_or(Ok(CopyFormat::Binary), |(name, value)| Err(bad_option(name, value, "FORMAT binary alone")));
     }
     let (mut has_header, mut delimiter, mut null) = if is_csv { (false, b',', "") } else { (false, b'\t', "\\N") };
     for (name, value) in options {
@@ -143,6 +147,9 @@ fn copy_format(options: &[(String, String)]) -> Result<CopyFormat> {
                 ));
             }
         }
+    }
+    if null.bytes().any(|byte| byte == delimiter || b"\r\n".contains(&byte)) {
+        return Err(bad_option("null", null, "a NULL without the delimiter or the end of a line"));
     }
     Ok(CopyFormat::Lines { is_csv, has_header, delimiter, null: null.into() })
 }

@@ -18,6 +18,8 @@ pub struct CopyReader<'a> {
     searched: (usize, bool),
     /// Lines or tuples so far, with the header.
     lines: usize,
+    /// How the first line ended. So must all: else a stray one would split a row.
+    ending: Option<Bytes>,
     has_all: bool,
     /// The mark of the end has come: what follows does not count.
     is_over: bool,
@@ -26,7 +28,16 @@ pub struct CopyReader<'a> {
 impl<'a> CopyReader<'a> {
     #[must_use]
     pub fn new(format: &'a CopyFormat, width: usize) -> Self {
-        Self { format, width, buffer: BytesMut::new(), searched: (0, false), lines: 0, has_all: false, is_over: false }
+        Self {
+            format,
+            width,
+            buffer: BytesMut::new(),
+            searched: (0, false),
+            lines: 0,
+            ending: None,
+            has_all: false,
+            is_over: false,
+        }
     }
 
     /// `None` is the end.
@@ -44,9 +55,9 @@ impl<'a> CopyReader<'a> {
             _ if self.is_over => return Ok(None),
             CopyFormat::Binary => self.tuple()?,
             CopyFormat::Lines { is_csv, has_header, delimiter, null } => {
-                let mut line = self.line(*is_csv);
+                let mut line = self.line(*is_csv)?;
                 if *has_header && self.lines == 1 && line.is_some() {
-                    line = self.line(*is_csv);
+                    line = self.line(*is_csv)?;
                 }
                 line.map(|line| fields(&line, *is_csv, *delimiter, null.as_bytes()))
             }
@@ -68,13 +79,13 @@ impl<'a> CopyReader<'a> {
         SqlError::new("22P04", format!("{what}, in line {} of the COPY", self.lines + ahead))
     }
 
-    fn line(&mut self, is_csv: bool) -> Option<Bytes> {
+    fn line(&mut self, is_csv: bool) -> Result<Option<Bytes>> {
         let (at, is_quoted) = &mut self.searched;
         let ending = loop {
             match self.buffer[*at..] {
                 // What they mean depends on the next byte.
-                [] | [b'\r' | b'\\'] if !self.has_all => return None,
-                [] if *at == 0 || *is_quoted => return None,
+                [] | [b'\r' | b'\\'] if !self.has_all => return Ok(None),
+                [] if *at == 0 || *is_quoted => return Ok(None),
                 [] => break 0,
                 [b'\r', b'\n', ..] if !*is_quoted => break 2,
                 [b'\r' | b'\n', ..] if !*is_quoted => break 1,
@@ -83,12 +94,16 @@ impl<'a> CopyReader<'a> {
             }
         };
         let mut line = self.buffer.split_to(std::mem::take(at)).freeze();
-        self.buffer.advance(ending);
+        let ending = self.buffer.split_to(ending).freeze();
+        if !ending.is_empty() && *self.ending.get_or_insert_with(|| ending[..].to_vec().into()) != ending {
+            return Err(self
+                .malformed(1, "a carriage return or newline that is not quoted, and not the one that ends the lines"));
+        }
         if self.lines == 0 && line.starts_with(BYTE_ORDER_MARK) {
             line.advance(BYTE_ORDER_MARK.len());
         }
-        (self.lines, self.is_over) = (self.lines + 1, line == b"\\."[..]);
-        Some(line).filter(|_| !self.is_over)
+        (self.lines, self.is_over) = (self.lines + 1, line == b"\\."[..] || line.is_empty() && ending.is_empty());
+        Ok(Some(line).filter(|_| !self.is_over))
     }
 
     fn tuple(&mut self) -> Result<Option<Values>> {
@@ -105,9 +120,9 @@ impl<'a> CopyReader<'a> {
         let mut rest = &self.buffer[..];
         let Ok(count) = rest.try_get_i16() else { return Ok(None) };
         self.is_over = count == -1;
-        let value = |_| match usize::try_from(rest.try_get_i32().ok()?) {
-            Ok(length) => rest.split_off(..length).map(Some),
-            Err(_) => Some(None),
+        let value = |_| match rest.try_get_i32().ok()? {
+            -1 => Some(None),
+            length => rest.split_off(..length.cast_unsigned() as usize).map(Some),
         };
         let Some(row) = (0..count).map(value).collect::<Option<Vec<_>>>().filter(|_| !self.is_over) else {
             return Ok(None);

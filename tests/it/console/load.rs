@@ -135,3 +135,26 @@ async fn queries_and_subscribers_see_whole_transactions_through_kills() {
         load.keep(async |session| load.follow(3, "purses", session).await),
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_is_read_while_it_is_copied_again() {
+    let servers = [Postgres::start().await];
+    servers[0].execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t SELECT generate_series(1, 100)").await;
+    servers[0].execute("CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    let console = Console::start_with(&source_of(&servers)).await;
+    let (session, open) = (console.connect("user=ada").await.unwrap(), console.connect("user=ada").await.unwrap());
+    let count =
+        async |session: &Client| session.query_one("SELECT count(*) FROM t", &[]).await.unwrap().get::<_, i64>(0);
+    execute(&open, "BEGIN").await;
+    assert_eq!(count(&open).await, 100);
+    for copies in 2..=4 {
+        execute(&session, "RECOPY TABLE t").await;
+        let mut after_the_copy = 0;
+        while after_the_copy < 20 {
+            assert_eq!(count(&session).await, 100);
+            after_the_copy += usize::from(console.daemon.log().matches("a table is copied").count() >= copies);
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
+    }
+    assert_eq!(count(&open).await, 100);
+}

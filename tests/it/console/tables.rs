@@ -102,7 +102,7 @@ async fn savepoints_take_writes_back_as_in_postgresql() {
 async fn copy_from_reads_as_postgresql_does() {
     let many: String = (10..5_010).map(|id| format!("{id}\tv\n")).collect();
     let binary = b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0\0\x02\0\0\0\x04\0\0\0\x07\0\0\0\x01b\xff\xff";
-    let cases: [(&str, &[u8], &str); 10] = [
+    let cases: [(&str, &[u8], &str); 11] = [
         ("t", b"1\ta\\tb\\101\\x42\\\\\n2\t\\N\n\\.\nrest", "COPY 2"),
         (
             "t (v, id) FROM STDIN (FORMAT csv, HEADER, DELIMITER ';')",
@@ -114,6 +114,7 @@ async fn copy_from_reads_as_postgresql_does() {
         ("t", many.as_bytes(), "COPY 5000"),
         ("t", b"8\ta\n1\tb\n", "!23505"),
         ("t", b"8\n", "!22P04"),
+        ("t (id) FROM STDIN CSV", b"8\n9\r20000\n", "!22P04"),
         ("t", b"x\ta\n", "!22P02"),
         ("t", b"8\t\xff\n", "!22021"),
         ("t FROM STDIN CSV", b"8,\"a\n", "!22P04"),
@@ -125,6 +126,7 @@ async fn copy_from_reads_as_postgresql_does() {
             let sent: Vec<u8> = query(&text).into_iter().chain(pieces).chain(message(b'c', &[])).collect();
             assert_eq!(session.ask(&sent), format!("G {expected} <I>"), "{text}");
         }
+        session.holds(&[("COPY t (id, id) FROM STDIN", "!42701 <I>")]);
         let failed =
             [run("COPY t FROM STDIN"), message(b'S', &[]), message(b'd', &[b"9\ta\n"]), message(b'f', &[b"no\0"])];
         session.pipes(&failed, "1 2 G !57014 <I>");

@@ -118,3 +118,4 @@ SELECT DISTINCT j FROM others;
 SELECT greatest(1, 2.5, NULL), least('b', 'a'), nullif(1, 1), nullif(1, 2.5), nullif(1.1::float4, 2), -(-2147483648), true::name, coalesce(NULL, 1, 2.0), CASE 1 + 1 WHEN 2 THEN 1 ELSE 0.5 END, pg_typeof(1.0), pg_size_pretty(123456789::int8), int4('1');
 SELECT n % 3, sum(v), avg(v), count(v), count(*) FROM (VALUES (1, 1.5), (2, NULL), (3, -0.125), (4, 999999999999999999), (6, 0.00000000000000001), (7, 1e30), (9, 'NaN'), (10, 2.50)) t (n, v) WHERE n <> 5 GROUP BY 1;
 SELECT E'\101\x41\u00e4\xc3\xa4\q\'''', 1e+2, 1.e1, 2=-1+3, 5*-1, '[0:1]={ a , "b"}'::text[];
+SELECT '{{+1, 2}, {NULL,"4"}}'::int[];

@@ -28,12 +28,21 @@ impl Array {
     }
 
     pub fn parse(ty: Type, text: &str, parse: &dyn Fn(Type, &str) -> Result<Value>) -> Result<Self> {
-        let element = ty.element().unwrap_or(TEXT);
         let (lower, texts) = match ty {
             INT2VECTOR | OIDVECTOR => (0, text.split_ascii_whitespace().map(|it| Some(it.to_owned())).collect()),
             BOXES => return refuse("looking into an array of boxes"),
             _ => split(text)?,
         };
+        Self::of_texts(ty, lower, &texts, parse)
+    }
+
+    fn of_texts(
+        ty: Type,
+        lower: i64,
+        texts: &[Option<String>],
+        parse: &dyn Fn(Type, &str) -> Result<Value>,
+    ) -> Result<Self> {
+        let element = ty.element().unwrap_or(TEXT);
         let mut values = texts.iter().map(|text| text.as_ref().map_or(Ok(Value::Null), |text| parse(element, text)));
         Self::collect(element, lower, &mut values)
     }
@@ -64,6 +73,16 @@ impl Array {
     }
 }
 
+/// An array of any dimensions as it is printed. Only those of one can be looked into.
+pub fn canonical(ty: Type, text: &str, parse: &dyn Fn(Type, &str) -> Result<Value>) -> Result<Value> {
+    let several =
+        TextArray::read(text, ARRAY_ELEMENTS_MAX).ok().filter(|array| array.dimensions.len() > 1 && ty != BOXES);
+    let Some(TextArray { dimensions, elements }) = several else { return Ok(Array::parse(ty, text, parse)?.into()) };
+    let Array { element, values, .. } = Array::of_texts(ty, 1, &elements, parse)?;
+    let elements = values.iter().map(|value| (!value.is_null()).then(|| print(element, value).into_owned())).collect();
+    Ok(TextArray { dimensions, elements }.print().into())
+}
+
 impl From<Array> for Value {
     fn from(array: Array) -> Self {
         array.print().into()
@@ -91,6 +110,6 @@ fn split(text: &str) -> Result<(i64, Vec<Option<String>>)> {
     match array.dimensions[..] {
         [] => Ok((1, array.elements)),
         [(_, lower)] => Ok((lower.into(), array.elements)),
-        _ => refuse("arrays of several dimensions, but for showing them"),
+        _ => refuse("arrays of several dimensions, but for storing and showing them"),
     }
 }

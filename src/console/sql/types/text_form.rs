@@ -1,6 +1,6 @@
 //! Values from and to the text that PostgreSQL has for them.
 
-use super::array::Array;
+use super::array;
 use super::interval::Interval;
 use super::numeric::Numeric;
 use super::{
@@ -42,7 +42,7 @@ pub fn parse(ty: Type, text: &str) -> Result<Value> {
         JSONB => json::canonical(text, false)?.into(),
         INT2VECTOR | OIDVECTOR => text.split_ascii_whitespace().collect::<Vec<_>>().join(" ").into(),
         _ if ty.is_reference() => parse_integer(OID, text)?.into(),
-        _ if ty.element().is_some() => Array::parse(ty, text, &parse)?.into(),
+        _ if ty.element().is_some() => array::canonical(ty, text, &parse)?,
         _ => return Err(refusal(format_args!("reading values of type {ty}")).with_hint("Cast the column to text.")),
     })
 }

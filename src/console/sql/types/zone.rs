@@ -1,6 +1,6 @@
 //! What depends on the session's time zone. A `timestamptz` is held and handed on in UTC; the session prints it in its zone.
 
-use super::array::Array;
+use super::array::{self, Array};
 use super::calendar::{self, DAY, SECOND, is_infinite};
 use super::interval::Interval;
 use super::{TEXT, TIMESTAMPTZ, Type, Value, text_form};
@@ -69,7 +69,7 @@ impl Zone {
         match ty {
             _ if self == Self::default() => text_form::parse(ty, text),
             TIMESTAMPTZ => calendar::parse_in(self, ty, text).map(Value::Int),
-            _ if ty.element() == Some(TIMESTAMPTZ) => Ok(Array::parse(ty, text, &|ty, it| self.parse(ty, it))?.into()),
+            _ if ty.element() == Some(TIMESTAMPTZ) => array::canonical(ty, text, &|ty, it| self.parse(ty, it)),
             _ => text_form::parse(ty, text),
         }
     }
