@@ -11,13 +11,13 @@ use tokio_postgres::error::DbError;
 #[derive(Clone, Default, Debug)]
 pub struct Said {
     code: String,
-    message: String,
-    detail: Option<String>,
+    pub(crate) message: String,
+    pub(crate) detail: Option<String>,
     hint: Option<String>,
     /// Where it happened, innermost first, one a line.
     context: Option<String>,
-    routine: String,
-    file: String,
+    pub(crate) routine: String,
+    pub(crate) file: String,
     schema: Option<String>,
     table: Option<String>,
     column: Option<String>,

@@ -4,15 +4,17 @@ use crate::support::daemon::{Daemon, source_tablet};
 use crate::support::postgres::Postgres;
 use serde_json::Value;
 
+fn url_of(primary: &Postgres, standby: &Postgres) -> String {
+    format!("postgres://postgres@127.0.0.1:{},127.0.0.1:{}/postgres?sslmode=disable", standby.port(), primary.port())
+}
+
 /// A primary with a table, its standby, and a daemon that knows both.
 async fn pair() -> (Postgres, Postgres, Daemon) {
     let primary = Postgres::start().await;
     primary.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)").await;
     primary.execute("CREATE PUBLICATION untorn FOR ALL TABLES").await;
     let standby = primary.standby().await;
-    let (first, second) = (standby.port(), primary.port());
-    let url = format!("postgres://postgres@127.0.0.1:{first},127.0.0.1:{second}/postgres?sslmode=disable");
-    let tablet = source_tablet("shard-a", &url);
+    let tablet = source_tablet("shard-a", &url_of(&primary, &standby));
     let mut daemon = Daemon::new(&format!("[source]\nkind = \"postgres\"\n{tablet}"));
     daemon.start();
     daemon.until_ready().await;
@@ -112,4 +114,103 @@ async fn a_standby_that_lacks_what_the_replica_has_is_refused_by_name() {
     let refused = daemon.ask(&["verify"]);
     let told = String::from_utf8_lossy(&refused.stderr);
     assert!(refused.status.code() == Some(1) && told.contains("another server answers than the one"), "{told}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn positions_that_only_the_old_primary_had_tear_nothing() {
+    const MUCH_WAL: &str = "SELECT pg_logical_emit_message(true, 'x', repeat('x', 500000))";
+    let (mut primary, mut standby, mut daemon) = pair().await;
+    let other = Postgres::start().await;
+    other.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (2)").await;
+    other.execute("CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    let tablets = [("shard-a", url_of(&primary, &standby)), ("shard-b", other.url("postgres"))];
+    let tablets: String = tablets.iter().map(|(name, url)| source_tablet(name, url)).collect();
+    daemon.kill();
+    daemon.reconfigure(&format!("[source]\nkind = \"postgres\"\n{tablets}"));
+    daemon.start();
+    until_replicated(&daemon, 2).await;
+    let commit = async |parts: &[(&Postgres, u32)]| {
+        let gid = parts[0].1;
+        for (server, id) in parts {
+            server.execute(&format!("BEGIN; INSERT INTO t VALUES ({id}); PREPARE TRANSACTION 'g{gid}'")).await;
+        }
+        for (server, _) in parts {
+            server.execute(&format!("COMMIT PREPARED 'g{gid}'")).await;
+        }
+    };
+    let waits_for_a = async |gid: &str| {
+        let told =
+            || String::from_utf8(daemon.ask(&["explain", gid]).stdout).ok().filter(|told| told.contains("shard-a"));
+        daemon.until("it waits for the first server", told).await;
+    };
+
+    // A round reads a position far beyond what the stream and the standby have.
+    primary.execute("CHECKPOINT").await;
+    primary.signal_walsender("shard_a", "STOP").await;
+    // What it had sent is taken.
+    tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+    until_received(&primary, &standby).await;
+    standby.stop();
+    primary.execute(MUCH_WAL).await;
+    // The first of two rounds seems to cover a later commit, and the second to prove it.
+    for id in [3, 4] {
+        commit(&[(&other, id)]).await;
+        waits_for_a(&format!("g{id}")).await;
+        tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+    }
+    primary.kill();
+    standby.take_over_slot(&primary, "shard_a");
+    promote(&mut standby).await;
+    daemon.until("the standby is followed", || daemon.log().contains("took this one's place").then_some(())).await;
+    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+
+    // The new primary commits below that position, while the other server's part is held back.
+    other.signal_walsender("shard_b", "STOP").await;
+    commit(&[(&standby, 5), (&other, 6)]).await;
+    standby.execute(MUCH_WAL).await;
+    for _ in 0..10 {
+        tokio::time::sleep(std::time::Duration::from_millis(200)).await;
+        let rows = daemon.scan("public.t", "latest", "csv").unwrap();
+        assert!(!rows.contains('5'), "half of a transaction: {rows}");
+    }
+    other.signal_walsender("shard_b", "CONT").await;
+    until_replicated(&daemon, 6).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slot_without_its_snapshot_stops_the_stream_before_anything_is_lost() {
+    // Near the server's end it streams, and far behind it begins in blocks.
+    for wal_bytes in [1, 20_000_000] {
+        let (mut primary, mut standby, mut daemon) = pair().await;
+        // Decoding is to begin where a transaction ran. One without changes does not hold that place back.
+        let running = primary.connect().await;
+        running.batch_execute("BEGIN; SELECT txid_current()").await.unwrap();
+        let before = primary.execute("SELECT pg_current_wal_insert_lsn()").await;
+        primary.execute("INSERT INTO t VALUES (2)").await;
+        until_replicated(&daemon, 2).await;
+        let has_moved = format!("SELECT restart_lsn >= '{}' FROM pg_replication_slots", before[0]);
+        while primary.execute(&has_moved).await != ["t"] {
+            primary.execute("UPDATE t SET id = id").await;
+            primary.execute("CHECKPOINT").await;
+            tokio::time::sleep(std::time::Duration::from_millis(300)).await;
+        }
+        daemon.kill();
+        primary.execute("BEGIN; INSERT INTO t VALUES (3); PREPARE TRANSACTION 'over'").await;
+        until_received(&primary, &standby).await;
+        primary.kill();
+        standby.stop();
+        standby.take_over_bare_slot(&primary, "shard_a");
+        promote(&mut standby).await;
+        standby.execute("INSERT INTO t VALUES (4)").await;
+        standby.execute(&format!("SELECT pg_logical_emit_message(true, 'x', repeat('x', {wal_bytes}))")).await;
+        standby.execute("COMMIT PREPARED 'over'").await;
+        standby.execute("CHECKPOINT").await;
+        standby.execute("INSERT INTO t VALUES (5)").await;
+        daemon.start();
+        let cause = until_stopped(&daemon).await;
+        assert!(cause.contains("lacks the slot's snapshot") && cause.contains("recopy --server shard-a"), "{cause}");
+        until_replicated(&daemon, 2).await;
+        assert!(daemon.ask(&["recopy", "--server", "shard-a"]).status.success());
+        until_replicated(&daemon, 5).await;
+    }
 }

@@ -162,13 +162,14 @@ impl Installation {
             server.execute(&sql).await;
         }
         let mut standby = self.standby.take().unwrap();
+        // First, or it might take what autovacuum writes and the standby never gets.
+        self.daemon.kill();
         let flushed = self.servers[0].execute("SELECT pg_current_wal_flush_lsn()").await;
         let received = format!("SELECT pg_last_wal_replay_lsn() >= '{}'", flushed[0]);
         while standby.execute(&received).await != ["t"] {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         self.servers[0].kill();
-        self.daemon.kill();
         standby.stop();
         standby.take_over_slot(&self.servers[0], "shard_a");
         standby.start_server().await;

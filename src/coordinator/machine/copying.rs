@@ -43,6 +43,9 @@ impl Coordinator {
         }
         let names: Vec<_> = tables.iter().map(|table| table.name.clone()).collect();
         let base = self.begin_copies(now, stream, &names);
+        if self.state().stream(stream).is_some_and(|record| record.is_taken_over_by(identity)) {
+            self.questions.outdate_round();
+        }
         self.log.add(now, Item::Slot { stream, start, identity: identity.to_owned() });
         self.settle(now);
         Ok(self.log.promise(base))

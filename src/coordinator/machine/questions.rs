@@ -32,6 +32,13 @@ impl Questions {
         self.unanswered
     }
 
+    /// A server that may have answered the round on its way is followed no more.
+    pub(super) fn outdate_round(&mut self) {
+        if self.round == QuestionState::OnItsWay {
+            self.round = QuestionState::Outdated;
+        }
+    }
+
     /// Questions that failed may be asked again.
     pub(super) fn retry(&mut self) {
         for asked in [&mut self.round, &mut self.fence, &mut self.prepared] {
@@ -94,6 +101,8 @@ enum QuestionState {
     No,
     /// The answer has not come.
     OnItsWay,
+    /// Its answer will not count.
+    Outdated,
     /// The last one failed: asked again at the next tick.
     Failed,
 }
@@ -149,6 +158,7 @@ impl Coordinator {
         positions: Option<Vec<(SourceTabletId, OpId)>>,
     ) {
         self.questions.unanswered = positions.is_none();
+        let positions = positions.filter(|_| self.questions.round != QuestionState::Outdated);
         let Some(positions) = positions.and_then(|positions| self.of_counted(positions)) else {
             self.questions.round = QuestionState::Failed;
             self.questions.parts.round_failed();

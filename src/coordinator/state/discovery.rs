@@ -6,6 +6,9 @@
 //! are all there are. A commit had happened before a round began if its record had been heard by then, or if it lies at
 //! or below its own server's position of an *earlier* round: so a stream that lags is not measured against now.
 //!
+//! A promoted standby gives the positions anew that it had not received. A round that has read such a position at the old primary
+//! would take later commits for earlier ones, so it is **withdrawn** when another server takes a stream over.
+//!
 //! A stream that was just created may send what was prepared before it late, at its COMMIT PREPARED. Therefore nothing
 //! counts before the **start fence** is passed: every stream has passed the position read after the last slot stood,
 //! and everything that was prepared then has ended in its stream.
@@ -94,6 +97,19 @@ impl Discovery {
         });
         self.rounds.push_back(Round { begun_after, positions, waiting });
         self.thin();
+    }
+
+    /// Another server goes on from a stream's `head`: whoever waits for a round that lies beyond needs a new one.
+    pub(crate) fn withdraw_beyond(&mut self, stream: SourceTabletId, head: OpId) {
+        let beyond = self.rounds.iter().position(|round| round.position(stream).is_some_and(|at| at > head));
+        for Round { begun_after, waiting, .. } in
+            self.rounds.split_off(beyond.unwrap_or(self.rounds.len())).into_iter().rev()
+        {
+            for transaction in waiting.into_iter().rev() {
+                // Where it stands is not known any more; it had happened before that round began.
+                self.unproved.push_front(Unproved { transaction, stream, at: OpId::MAX, heard: begun_after });
+            }
+        }
     }
 
     /// Keeps the number of rounds bounded: whoever waits for one that is dropped waits for the next, which proves more.
@@ -197,6 +213,18 @@ mod tests {
         assert_eq!(discovery.unproved.len(), 1);
         discovery.taken(LogPosition(9), vec![(A, at(60)), (B, at(12))]);
         assert_eq!(discovery.passed(|_| Some(at(60))), [TransactionId(1)]);
+    }
+
+    #[test]
+    fn a_round_of_the_old_primary_proves_no_commit_of_the_new_one() {
+        let mut discovery = Discovery::default();
+        discovery.heard(commit(1, B, 5, 1));
+        discovery.taken(LogPosition(1), vec![(A, at(900)), (B, at(10))]);
+        discovery.withdraw_beyond(A, at(100));
+        discovery.taken(LogPosition(2), vec![(A, at(110)), (B, at(10))]);
+        discovery.heard(commit(2, A, 120, 3));
+        assert_eq!(discovery.passed(|stream| Some(at(if stream == A { 900 } else { 10 }))), [TransactionId(1)]);
+        assert_eq!(discovery.unproved, [commit(2, A, 120, 3)]);
     }
 
     #[test]

@@ -70,6 +70,11 @@ impl State {
                 self.agenda.reshaped(*table);
             }
             Item::Slot { stream, start, identity } => {
+                if let Some(head) =
+                    self.stream(*stream).filter(|record| record.is_taken_over_by(identity)).map(|record| record.head)
+                {
+                    self.discovery.withdraw_beyond(*stream, head);
+                }
                 if let Some(record) = self.stream_mut(*stream) {
                     record.slot = Some(*start);
                     record.identity.clone_from(identity);

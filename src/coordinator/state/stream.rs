@@ -57,6 +57,11 @@ pub struct StreamRecord {
 }
 
 impl StreamRecord {
+    /// Whether its server may be another one than before.
+    pub(crate) fn is_taken_over_by(&self, identity: &str) -> bool {
+        self.slot.is_some() && self.identity != identity
+    }
+
     /// It left because the configuration does not name it any more: nothing that it carries is taken. One whose end was
     /// reached left, too, and still says what it acknowledges.
     #[must_use]

@@ -4,6 +4,7 @@ use crate::coordinator::START_OVER;
 use crate::postgres::Failure;
 use crate::source::SourceError;
 use crate::source::postgres::decoding::charset::{MEND, is_unencodable};
+use crate::source::postgres::server::consistency::PASSED_OVER;
 
 /// What to do where a stream cannot go on from where it was.
 #[must_use]
@@ -20,6 +21,9 @@ impl Failure {
     pub fn while_decoding(&self, server: &str, tablet: &str) -> SourceError {
         if is_unencodable(self) {
             return SourceError::Stop(format!("{server}: {}; {MEND}, and {}", self.message, copy_again(tablet)));
+        }
+        if self.code == PASSED_OVER {
+            return SourceError::Stop(format!("{server}: {}; {}", self.message, copy_again(tablet)));
         }
         // The slot is there, so what is missing is the publication, in whatever language that is said.
         if self.code != "42704" {

@@ -290,6 +290,9 @@ impl Source for PostgresSource {
         if charset.is_some() {
             session.command("SET client_encoding TO 'SQL_ASCII'").await.map_err(|failure| self.at(&failure))?;
         }
+        let forgotten = server.slot.as_ref().map_or(0, |slot| slot.confirmed);
+        let resumed_at = resumes_at.term.saturating_sub(u64::from(resumes_at.index != u64::MAX)).max(forgotten);
+        session.watch_behind(resumed_at).await.map_err(|failure| self.at(&failure))?;
         let positions = Arc::new(Positions::default());
         let (sender, groups) = mpsc::channel(limits::FRAME_GROUPS);
         let mut connection = Connection {
@@ -305,6 +308,7 @@ impl Source for PostgresSource {
             positions: positions.clone(),
             groups: sender,
             received: after,
+            resumed_at,
             feedback: server.feedback,
             attempts: (server.answers_in_blocks() && !in_binary && charset.is_none()).then(|| self.blocks.clone()),
         };

@@ -151,6 +151,13 @@ impl Postgres {
     /// Gives it another server's slot, as tools do that keep slots on standbys of servers that cannot do it themselves:
     /// both are shut down while its files are copied.
     pub fn take_over_slot(&self, from: &Self, slot: &str) {
+        self.take_over_bare_slot(from, slot);
+        let place = |of: &Self| of.folder.path().join("data/pg_logical");
+        run(Command::new("cp").arg("-a").arg(place(from).join("snapshots")).arg(place(self)));
+    }
+
+    /// The same without the snapshots that its decoding begins with.
+    pub fn take_over_bare_slot(&self, from: &Self, slot: &str) {
         assert!(self.server.is_none(), "it is shut down");
         let place = |of: &Self| of.folder.path().join("data/pg_replslot");
         run(Command::new("cp").arg("-a").arg(place(from).join(slot)).arg(place(self)));

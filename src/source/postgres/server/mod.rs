@@ -1,8 +1,9 @@
 //! A source's server: the ways to it (`session`, `wire`), what it says of itself (`inspect`, `managed`, `citus`), whether a
-//! stream may go on there after a failover or an upgrade (`failover`, `upgrade`, `read_servers`), and its slot (`slot`, `holders`).
+//! stream may go on there after a failover or an upgrade (`failover`, `upgrade`, `read_servers`, `consistency`), and its slot (`slot`, `holders`).
 
 mod burst_socket;
 pub mod citus;
+pub mod consistency;
 pub mod failover;
 pub mod holders;
 pub mod inspect;

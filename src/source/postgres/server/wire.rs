@@ -2,11 +2,13 @@
 //! run a command, then frames both ways.
 
 use super::burst_socket::{Bursts, READ_BYTES};
+use super::consistency::ConsistencyWatch;
 use crate::limits;
 use crate::postgres::Failure;
 use crate::postgres::Said;
 use crate::postgres::login::{BindingMode, Login, Session};
 use crate::postgres::socket::{Socket, Wire};
+use crate::source::postgres::decoding::frame;
 use bytes::{Buf, Bytes, BytesMut};
 use postgres_protocol::authentication::sasl::{ChannelBinding, SCRAM_SHA_256, SCRAM_SHA_256_PLUS, ScramSha256};
 use postgres_protocol::message::backend::{AuthenticationSaslBody, ErrorFields, Message};
@@ -28,6 +30,7 @@ pub struct ReplicationSession {
     process: i32,
     /// A COPY ended behind the rows that were taken last.
     ended: bool,
+    consistency: ConsistencyWatch,
 }
 
 impl Session for ReplicationSession {
@@ -36,7 +39,8 @@ impl Session for ReplicationSession {
     }
 
     async fn log_in(wire: Wire, login: &Login) -> Result<Self, Failure> {
-        let mut session = Self { socket: wire, input: BytesMut::with_capacity(READ_BYTES), process: 0, ended: false };
+        let (input, consistency) = (BytesMut::with_capacity(READ_BYTES), ConsistencyWatch::default());
+        let mut session = Self { socket: wire, input, process: 0, ended: false, consistency };
         let mut parameters = vec![
             ("user", &login.user[..]),
             ("database", &login.database),
@@ -83,6 +87,15 @@ impl ReplicationSession {
         }
     }
 
+    /// What it decodes from now on must have everything behind this position.
+    ///
+    /// # Errors
+    /// What the server or the way to it said.
+    pub async fn watch_behind(&mut self, received: u64) -> Result<(), Failure> {
+        self.consistency = ConsistencyWatch::behind(received);
+        self.command("SET client_min_messages = log").await.map(drop)
+    }
+
     /// Begins to stream: `START_REPLICATION`. From here on only [`Self::read`] and [`Self::write`] are of use.
     ///
     /// # Errors
@@ -99,8 +112,10 @@ impl ReplicationSession {
                 }
                 return Ok(());
             }
-            if let Message::ErrorResponse(body) = self.message().await? {
-                return Err(server_failure(body.fields()));
+            match self.message().await? {
+                Message::ErrorResponse(body) => return Err(server_failure(body.fields())),
+                Message::NoticeResponse(body) => self.consistency.on_notice(&said_in(body.fields()))?,
+                _ => {}
             }
         }
     }
@@ -114,9 +129,12 @@ impl ReplicationSession {
         loop {
             while let Some((tag, body)) = self.frame()? {
                 match tag {
-                    b'd' => frames.push(body.freeze()),
+                    b'd' => {
+                        self.consistency.on_position(frame::header(&body).1)?;
+                        frames.push(body.freeze());
+                    }
                     b'E' => return Err(failure_of(&body)),
-                    b'N' => passed_over(&body)?,
+                    b'N' => self.on_notice(&body)?,
                     b'c' | b'C' => return Err(Failure::lost("the server ended the stream")),
                     _ => {}
                 }
@@ -150,8 +168,11 @@ impl ReplicationSession {
                 match tag {
                     b'd' => rows.push(body),
                     b'E' => return Err(failure_of(&body)),
-                    b'N' => passed_over(&body)?,
-                    b'Z' => self.ended = true,
+                    b'N' => self.on_notice(&body)?,
+                    b'Z' => {
+                        self.consistency.on_block_end()?;
+                        self.ended = true;
+                    }
                     _ => {}
                 }
             }
@@ -190,6 +211,12 @@ impl ReplicationSession {
         };
         // It ends with an error: the server's end of the connection.
         let _: Result<Result<(), Failure>, _> = tokio::time::timeout(limits::CONNECT_TIMEOUT, ending).await;
+    }
+
+    fn on_notice(&mut self, body: &[u8]) -> Result<(), Failure> {
+        let said = said_of(body)?;
+        self.consistency.on_notice(&said)?;
+        check_publication(&said.failure())
     }
 
     async fn authenticate(&mut self, login: &Login) -> Result<(), Failure> {
@@ -321,30 +348,37 @@ fn refused(message: &str) -> Failure {
 }
 
 fn failure_of(body: &[u8]) -> Failure {
+    said_of(body).map_or_else(|unread| unread, Said::failure)
+}
+
+fn said_of(body: &[u8]) -> Result<Said, Failure> {
     let mut framed = BytesMut::with_capacity(body.len() + 5);
     framed.extend_from_slice(b"E");
     framed.extend_from_slice(&(u32::try_from(body.len()).unwrap_or(u32::MAX - 4) + 4).to_be_bytes());
     framed.extend_from_slice(body);
     match Message::parse(&mut framed) {
-        Ok(Some(Message::ErrorResponse(body))) => server_failure(body.fields()),
-        _ => Failure::lost("the server sent an error that cannot be read"),
+        Ok(Some(Message::ErrorResponse(body))) => Ok(said_in(body.fields())),
+        _ => Err(Failure::lost("the server sent an error or notice that cannot be read")),
     }
 }
 
 /// From version 18 on a server that finds no publication in its WAL says so in a notice, and passes over what was written. It warns
 /// of a standby that it waits for under the same code.
-fn passed_over(notice: &[u8]) -> Result<(), Failure> {
-    let said = failure_of(notice);
+fn check_publication(said: &Failure) -> Result<(), Failure> {
     if said.code != "55000" || said.message.contains("synchronized_standby_slots") {
         return Ok(());
     }
     Err(Failure { code: "42704".into(), message: format!("publication not found ({})", said.message) })
 }
 
-fn server_failure(mut fields: ErrorFields<'_>) -> Failure {
+fn server_failure(fields: ErrorFields<'_>) -> Failure {
+    said_in(fields).failure()
+}
+
+fn said_in(mut fields: ErrorFields<'_>) -> Said {
     let mut said = Said::default();
     while let Ok(Some(field)) = fields.next() {
         said.field(field.type_(), &String::from_utf8_lossy(field.value_bytes()));
     }
-    said.failure()
+    said
 }

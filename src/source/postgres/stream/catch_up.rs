@@ -167,6 +167,7 @@ impl Connection {
     async fn stream(&self, after: u64) -> Result<ReplicationSession, SourceError> {
         let mut session = self.target.replication(SLOT_LOCK_TIMEOUT).await?;
         self.is_answered_by(ServerIdentity::ask(&mut session).await)?;
+        session.watch_behind(after.max(self.resumed_at)).await.map_err(|failure| self.at(&failure))?;
         let started = session.start(&self.reading.stream(after)).await;
         started.map_err(|failure| self.at(&failure))?;
         Ok(session)

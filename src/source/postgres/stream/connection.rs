@@ -122,6 +122,8 @@ pub struct Connection {
     pub groups: mpsc::Sender<FrameGroup>,
     /// Everything that ends at or below was received.
     pub received: u64,
+    /// The same at its beginning, where that lies amid a transaction: `received` is 0 then.
+    pub resumed_at: u64,
     /// How often the server must hear of us at least. It is asked where it is as often, so that the age of its last answer
     /// tells how well it is.
     pub feedback: Duration,
