@@ -83,6 +83,8 @@ pub const SQL_TOKENS_MAX: usize = 500_000;
 pub const SQL_NODES_MAX: usize = 1_000_000;
 /// Levels of a statement: parentheses, operators in a row, joins, `UNION`s. Everything that walks it is recursive.
 pub const SQL_DEPTH_MAX: usize = 500;
+/// Numbers of a sequence that one commit reserves, at least: a restart leaves them out.
+pub const SQL_SEQUENCE_RESERVED: i64 = 32;
 /// Bytes of stack of a statement's thread: several times what [`SQL_DEPTH_MAX`] takes in a debug build. Only what is used is memory.
 pub const SQL_STACK_BYTES: usize = 64 << 20;
 /// Bytes, levels and nodes of a statement that is planned on its session's own thread: quick, and safe on a stack of 2 MiB.

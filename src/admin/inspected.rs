@@ -228,6 +228,10 @@ impl Inspect for Inspected {
         let silent = streams.iter().filter(|stream| stream.lag_seconds > SILENT_AFTER.as_secs_f64());
         let silent = silent.max_by(|a, b| a.lag_seconds.total_cmp(&b.lag_seconds)).map(|stream| stream.name.clone());
         let [committed_total, aborted_total] = self.inspector.finished();
+        // Streams say what holds them up; without any, nobody would.
+        let mut warnings =
+            if streams.is_empty() { self.inspector.tablet_troubles().await } else { self.inspector.remarks() };
+        warnings.extend(seen.given_up.iter().map(lacks));
         Status {
             ready: safe.is_some(),
             role: DaemonRole::Leader,
@@ -244,7 +248,7 @@ impl Inspect for Inspected {
                 committed_total,
                 aborted_total,
             },
-            warnings: self.inspector.remarks().into_iter().chain(seen.given_up.iter().map(lacks)).collect(),
+            warnings,
             leadership: None,
         }
     }

@@ -107,7 +107,10 @@ fn headline(status: &Status) -> (ReplicationState, String) {
         return (ReplicationState::Starting, "starting: the replica has no consistent state yet".into());
     }
     if status.safe_time == Some(HybridTime::MAX) {
-        return (ReplicationState::Running, "no source: readers see the latest".into());
+        return match status.warnings.is_empty() {
+            true => (ReplicationState::Running, "no source: readers see the latest".into()),
+            false => (ReplicationState::Degraded, "no source, and some rows cannot be read or written".into()),
+        };
     }
     let backlog_mib = streams.iter().filter_map(|stream| stream.backlog_bytes).sum::<u64>() >> 20;
     if backlog_mib > 0 {
@@ -236,7 +239,7 @@ mod tests {
         use StreamCondition as S;
         let starting = |states: &[S]| Status { ready: false, ..with(states) };
         let late = Status { safe_time_lag_seconds: 700.0, ..with(&[S::Running]) };
-        let no_source = Status { safe_time: Some(HybridTime::MAX), ..with(&[]) };
+        let no_source = Status { safe_time: Some(HybridTime::MAX), warnings: Vec::new(), ..with(&[]) };
         let mut behind = with(&[S::Running, S::Running]);
         behind.streams[1].backlog_bytes = Some(3 << 20);
         let cases = [

@@ -18,7 +18,7 @@ use crate::record::{Epoch, HybridTime, SourceTabletId};
 use crate::source::{Source, SourceError};
 use crate::tablet::TabletStats;
 use ::metrics::gauge;
-use futures::stream::{FuturesUnordered, StreamExt};
+use futures::stream::{FuturesOrdered, FuturesUnordered, StreamExt};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -182,12 +182,23 @@ impl Inspector {
     /// The replica tablets by name, with what each holds if it says so soon; none where another process leads.
     pub async fn tablet_stats(&self) -> Vec<(String, Option<TabletStats>)> {
         let Some(reader) = self.reader() else { return Vec::new() };
-        let mut all = Vec::new();
+        let mut asked = FuturesOrdered::new();
         for tablet in reader.tablets.named() {
-            let asked = tokio::time::timeout(STATS_DEADLINE, tablet.leader.stats()).await;
-            all.push((tablet.name.clone(), asked.ok().and_then(Result::ok)));
+            let stats = tokio::time::timeout(STATS_DEADLINE, tablet.leader.stats());
+            asked.push_back(async { (tablet.name.clone(), stats.await.ok().and_then(Result::ok)) });
         }
-        all
+        asked.collect().await
+    }
+
+    /// Why replica tablets are of no use now. It asks tablet servers, and may take as long as [`Self::tablet_stats`].
+    pub async fn tablet_troubles(&self) -> Vec<String> {
+        let holds = self.holds();
+        let are_remote = self.reader().is_some_and(|reader| !reader.tablets.are_here());
+        let stats = if are_remote { self.tablet_stats().await } else { Vec::new() };
+        let silent =
+            stats.iter().filter(|(name, stats)| stats.is_none() && holds.iter().all(|hold| hold.tablet != *name));
+        let silent = silent.map(|(name, _)| format!("replica tablet {name} does not answer; start its tablet server"));
+        holds.iter().map(|hold| hold.cause.clone()).chain(silent).collect()
     }
 
     /// The sources of this process' configuration, in its order.

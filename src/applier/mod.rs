@@ -25,6 +25,7 @@ pub use host::{Clock, Host};
 pub use inspector::Inspector;
 pub use leader::LeaderHandle;
 pub use leader_task::{LogFold, RecoveryError, StartError, Succession};
+#[cfg(feature = "surfaces")]
 pub(crate) use leader_task::{Seal, recover};
 pub use pull::{CopyOptions, CopyProgress, StreamProgress};
 pub use read_state::{ReadState, SchemaVersions};

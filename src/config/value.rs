@@ -12,6 +12,9 @@ pub type Vars = BTreeMap<String, String>;
 /// Bytes written as `512MiB`, or as PostgreSQL's settings write them: `512MB` is the same. `None` if the text is not a size.
 #[must_use]
 pub fn size(text: &str) -> Option<u64> {
+    if text == "0" {
+        return Some(0);
+    }
     let (number, unit, rest) = quantity(text)?;
     let shift = match unit.to_ascii_lowercase().as_str() {
         "b" => 0,

@@ -9,6 +9,9 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use std::sync::Arc;
 
+/// The table of one's own in which the engine keeps its sequences. It is not listed.
+pub const SEQUENCES: &str = "untorn_sequences";
+
 /// One value a column; `None` is NULL.
 pub type Values = Vec<Option<Bytes>>;
 

@@ -15,7 +15,21 @@ pub struct SqlError {
 
 pub type Result<T = (), E = SqlError> = std::result::Result<T, E>;
 
+const STALE: &str = "cached plan must not change result type";
+
 impl SqlError {
+    /// A prepared statement's columns have changed.
+    #[must_use]
+    pub fn stale() -> Self {
+        Self::new("0A000", STALE).with_hint("Prepare it again.")
+    }
+
+    /// Where PostgreSQL raises it, if drivers go by that: asyncpg and JDBC then prepare again by themselves.
+    #[must_use]
+    pub fn routine(&self) -> Option<&'static str> {
+        (self.message == STALE).then_some("RevalidateCachedQuery")
+    }
+
     #[must_use]
     pub fn new(code: &'static str, message: impl Into<String>) -> Self {
         Self { code, message: message.into(), detail: None, hint: None, position: None }

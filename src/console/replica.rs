@@ -3,7 +3,8 @@
 //! A table of one's own always has a key. One that SQL creates without gets a last column for it, which nobody sees here.
 
 use super::database::{
-    Change, Database, Page, Pages, RowChange, Savepoint, Table, TableColumn, TextColumn, Transaction, Update, Values,
+    Change, Database, Page, Pages, RowChange, SEQUENCES, Savepoint, Table, TableColumn, TextColumn, Transaction,
+    Update, Values,
 };
 use super::error::{Result, SqlError};
 use crate::admin::Inspect;
@@ -106,7 +107,7 @@ impl Database for Replica {
     }
 
     fn tables(&self) -> Vec<Arc<Table>> {
-        self.0.all().iter().map(described).collect()
+        self.0.all().iter().map(described).filter(|table| !(table.is_local && table.name == SEQUENCES)).collect()
     }
 
     fn table(&self, schema: &str, name: &str) -> Option<Arc<Table>> {

@@ -46,8 +46,11 @@ mod roster;
 mod rounds;
 
 pub use candidate::{Candidacy, Candidate, CandidateView};
+#[cfg(feature = "surfaces")]
 pub(crate) use follower::{FollowError, Follower};
 pub use heartbeat::Profile;
+#[cfg(feature = "surfaces")]
 pub(crate) use mismatch::Mismatch;
 pub use roster::{Member, Roster};
+#[cfg(feature = "surfaces")]
 pub(crate) use rounds::living_daemons;

@@ -7,7 +7,7 @@ use untorn::access::Peer;
 use untorn::admin::inspected::Inspected;
 use untorn::config::ConsoleConfig;
 use untorn::console::http::request::Request;
-use untorn::console::statement::CopyFormat;
+use untorn::console::statement::{CopyFormat, Quoting};
 use untorn::console::values::copy_in::CopyReader;
 use untorn::console::values::types::Type;
 use untorn::console::values::{Zone, binary};
@@ -111,7 +111,12 @@ pub fn values() -> Vec<Vec<u8>> {
 /// A format, and what `COPY FROM` is sent. How it is cut into pieces changes no row.
 pub fn copied(data: &[u8]) {
     let Some((number, sent)) = data.split_first() else { return };
-    let lines = |is_csv| CopyFormat::Lines { is_csv, has_header: is_csv, delimiter: b',', null: String::new() };
+    let lines = |is_csv: bool| CopyFormat::Lines {
+        csv: is_csv.then_some(Quoting { escape: b'\\', ..Quoting::USUAL }),
+        has_header: is_csv,
+        delimiter: b',',
+        null: String::new(),
+    };
     let format = &[lines(false), lines(true), CopyFormat::Binary][usize::from(*number) % 3];
     let read = |piece: usize| {
         let (mut reader, mut rows) = (CopyReader::new(format, 2), Vec::new());

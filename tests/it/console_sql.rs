@@ -168,7 +168,8 @@ async fn prepared_statements_follow_their_parameters_tables_and_times() {
     execute(&ours, "DROP TABLE mine").await;
     assert_eq!(code(&ours.query(&all, &[]).await.unwrap_err()), "42P01");
     execute(&ours, "CREATE TABLE mine (a text)").await;
-    assert_eq!(code(&ours.query(&all, &[]).await.unwrap_err()), "0A000");
+    let stale = ours.query(&all, &[]).await.unwrap_err();
+    assert_eq!((&*code(&stale), stale.as_db_error().unwrap().routine()), ("0A000", Some("RevalidateCachedQuery")));
 
     let before = both.daemon.safe_time();
     both.source.execute("DELETE FROM pairs").await;
@@ -233,4 +234,33 @@ async fn a_query_that_never_ends_ends_with_its_statement() {
         assert_eq!(failure(&ours, statement).await, "57014", "{statement}");
     }
     daemon.until("no thread runs a query", || (!daemon.threads().contains(&"query".to_owned())).then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_number_is_given_twice_whoever_is_killed() {
+    let (mut daemon, port) = console("", "").await;
+    execute(&connect(port).await, "CREATE TABLE notes (id serial PRIMARY KEY)").await;
+    let mut given = std::collections::BTreeSet::new();
+    for _ in 0..3 {
+        let writer = async || {
+            let (client, mut ids) = (connect(port).await, Vec::new());
+            for end in ["COMMIT", "ROLLBACK"].repeat(20) {
+                ids.extend(
+                    execute(&client, &format!("BEGIN; INSERT INTO notes DEFAULT VALUES RETURNING id; {end}")).await,
+                );
+            }
+            ids
+        };
+        let ids = futures::future::join_all([writer(), writer(), writer()]).await.concat();
+        assert!(ids.len() == 120 && ids.into_iter().all(|id| given.insert(id)));
+        daemon.kill();
+        daemon.start();
+        daemon.until_ready().await;
+    }
+    let ours = connect(port).await;
+    let lookup = ["Delete on local.notes", "  ->  Key Lookup on local.notes"];
+    assert_eq!(execute(&ours, "EXPLAIN DELETE FROM notes WHERE id = 1").await, lookup);
+    assert_eq!(execute(&ours, "SELECT count(*) FROM notes").await, ["180"]);
+    execute(&ours, "DROP TABLE notes").await;
+    assert_eq!(execute(&ours, "SELECT count(*) FROM untorn_sequences").await, ["0"]);
 }

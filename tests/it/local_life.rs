@@ -96,6 +96,10 @@ async fn sums_and_lists_outlive_kills_of_the_leader_and_the_tablets() {
         metrics.lines().filter(|line| line.starts_with("untorn_provisional_records{")).all(|line| line.ends_with(" 0"))
     };
     daemon.until("no provisional record is left", || Some(daemon.metrics()).filter(is_clean)).await;
+    tablets.kill();
+    let status =
+        daemon.until_status("it misses the tablets", |status| status["replication"]["state"] == "degraded").await;
+    assert!(status["warnings"][0].as_str().unwrap().contains("replica tablet r"), "{status}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -202,7 +202,10 @@ impl LocalTransaction {
         page.map_err(|error| match tablet_error(tablet, &error) {
             // Its snapshot is gone because it is.
             error if error.reason == Reason::TimeNotKept => self.check_open().err().unwrap_or(error),
-            error => error,
+            error => match self.check_open() {
+                Ok(()) => error,
+                Err(ended) => ended.reason.error(format!("{}; it waited for {}", ended.message, error.message)),
+            },
         })
     }
 }

@@ -68,6 +68,7 @@ async fn converse(caller: &Caller, credentials: Option<Credentials>, mut input: 
                 None => return Ok(()),
             },
         };
+        session.check_still_leads()?;
         cancel.forget();
     }
 }

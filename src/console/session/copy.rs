@@ -1,7 +1,7 @@
 //! `COPY` to the client, and from it.
 
+use super::analysis::Analysis;
 use super::extended::in_text;
-use super::plan::Plan;
 use super::rows::{Sink, Wanted};
 use super::{Client, Protocol, Reply, Session};
 use crate::console::database::Values;
@@ -33,7 +33,7 @@ impl Session {
     pub(super) async fn copy_to(
         &mut self,
         format: &CopyFormat,
-        inner: &Plan,
+        inner: &Analysis,
         parameters: &Values,
         client: &mut dyn Client,
     ) -> Result<String> {
@@ -54,13 +54,13 @@ impl Session {
     pub(super) async fn copy_from(
         &mut self,
         asked: &CopyFrom,
-        inner: &Plan,
+        inner: &Analysis,
         client: &mut dyn Client,
     ) -> Result<String> {
         check_protocol(client)?;
         let columns: Vec<_> = inner.fields.iter().flat_map(|fields| fields.iter()).map(|it| quote(&it.name)).collect();
         let (width, is_binary) = (columns.len().max(1), asked.format == CopyFormat::Binary);
-        let head = format!("INSERT INTO {} ({})", asked.table, columns.join(", "));
+        let head = format!("INSERT INTO {} ({}) OVERRIDING SYSTEM VALUE", asked.table, columns.join(", "));
         // A table that takes no rows says so before any are sent.
         let nothing =
             self.prepare(&Query { text: format!("{head} {} LIMIT 0", asked.columns.text), before: None }, &[]).await?;

@@ -1,7 +1,7 @@
 //! `DECLARE` and `FETCH`.
 
+use super::analysis::Analysis;
 use super::machine::Status;
-use super::plan::Plan;
 use super::portal::{Portal, Progress};
 use super::rows::{Patience, Sink, Wanted};
 use super::{Client, Demand, Reply, Session};
@@ -16,7 +16,7 @@ impl Session {
     pub(super) async fn declare(
         &mut self,
         name: &str,
-        inner: &Arc<Plan>,
+        inner: &Arc<Analysis>,
         parameters: &Values,
         client: &mut dyn Client,
     ) -> Result<String> {
@@ -26,7 +26,7 @@ impl Session {
         }
         let progress = Progress::Open(self.open_rows(inner, parameters, client).await?);
         let cursor = Portal {
-            plan: Arc::clone(inner),
+            analysis: Arc::clone(inner),
             parameters: Values::new(),
             formats: Formats::default(),
             progress,
@@ -45,12 +45,12 @@ impl Session {
         client: &mut dyn Client,
     ) -> Result<Option<String>> {
         let mut cursor = self.take_portal(&fetch.cursor, "cursor")?;
-        if let (Progress::Bound, Some(_)) = (&cursor.progress, &cursor.plan.fields) {
-            self.permit(&cursor.plan)?;
-            self.apply(self.event_of(cursor.plan.kind), client)?;
-            cursor.progress = Progress::Open(self.open_rows(&cursor.plan, &cursor.parameters, client).await?);
+        if let (Progress::Bound, Some(_)) = (&cursor.progress, &cursor.analysis.fields) {
+            self.permit(&cursor.analysis)?;
+            self.apply(self.event_of(cursor.analysis.kind), client)?;
+            cursor.progress = Progress::Open(self.open_rows(&cursor.analysis, &cursor.parameters, client).await?);
         }
-        let (Progress::Open(rows), Some(fields)) = (&mut cursor.progress, &cursor.plan.fields) else {
+        let (Progress::Open(rows), Some(fields)) = (&mut cursor.progress, &cursor.analysis.fields) else {
             return Err(SqlError::new("55000", format!("portal \"{}\" has no rows to fetch", fetch.cursor)));
         };
         if fetch.count == 0 && rows.is_on_a_row && !fetch.is_move {

@@ -21,8 +21,8 @@ impl Session {
             return Err(SqlError::new("42601", "cannot insert multiple commands into a prepared statement"));
         }
         self.start(true, client)?;
-        let plan = self.plan(statements.pop().unwrap_or(Statement::Empty), declared, client).await?;
-        self.keep_statement(name, plan)
+        let analysis = self.analyse(statements.pop().unwrap_or(Statement::Empty), declared, client).await?;
+        self.keep_statement(name, analysis)
     }
 
     /// `parameters` come with their formats; `results` are those that the client wants.
@@ -33,33 +33,33 @@ impl Session {
         results: Formats,
         client: &mut dyn Client,
     ) -> Result {
-        let plan = self.statement(statement)?;
+        let analysis = self.statement(statement)?;
         self.start(true, client)?;
-        self.may_prepare(&plan.statement, client)?;
-        let parameters = in_text(parameters, &plan.parameters)?;
-        if let Some(fields) = self.fields(&plan).filter(|fields| !results.fits(fields.len())) {
+        self.may_prepare(&analysis.statement, client)?;
+        let parameters = in_text(parameters, &analysis.parameters)?;
+        if let Some(fields) = self.fields(&analysis).filter(|fields| !results.fits(fields.len())) {
             let message =
                 format!("bind message has {} result formats but query has {} columns", results.0.len(), fields.len());
             return Err(SqlError::new("08P01", message));
         }
-        self.keep_portal(portal, Portal::new(plan, parameters, results)?)
+        self.keep_portal(portal, Portal::new(analysis, parameters, results)?)
     }
 
     /// The types of its parameters, and its columns.
     pub fn describe_statement(&self, name: &str) -> Result<(Vec<u32>, Fields)> {
-        self.statement(name).map(|plan| (plan.parameters.clone(), self.fields(&plan)))
+        self.statement(name).map(|analysis| (analysis.parameters.clone(), self.fields(&analysis)))
     }
 
     pub fn describe_portal(&mut self, name: &str) -> Result<(Fields, Formats)> {
         let portal = self.take_portal(name, "portal")?;
-        let described = (self.fields(&portal.plan), portal.formats.clone());
+        let described = (self.fields(&portal.analysis), portal.formats.clone());
         self.portals.insert(name.into(), portal);
         Ok(described)
     }
 
     pub async fn execute(&mut self, name: &str, demand: Demand, client: &mut dyn Client) -> Result {
         let mut portal = self.take_portal(name, "portal")?;
-        if portal.plan.statement == Statement::Empty {
+        if portal.analysis.statement == Statement::Empty {
             client.push(Reply::Empty);
         } else {
             self.start(true, client)?;

@@ -1,5 +1,6 @@
 //! One client's session: it feeds the pure [`machine`], and does what that says.
 
+mod analysis;
 mod client;
 mod context;
 mod copy;
@@ -7,7 +8,6 @@ mod cursor;
 mod extended;
 mod interrupt;
 pub mod machine;
-mod plan;
 mod portal;
 mod rows;
 mod run;
@@ -23,13 +23,13 @@ pub use run::Demand;
 use super::Console;
 use super::error::{Result, SqlError};
 use super::registry::Ticket;
-use super::statement::{self, Statement};
+use super::statement::{self, Assignment, Statement};
 use super::values::Formats;
 use crate::metrics::{CONSOLE_ERRORS, CONSOLE_STATEMENTS};
+use analysis::Analysis;
 use context::Shared;
 use interrupt::Watch;
-use machine::{Effect, Event, State};
-use plan::Plan;
+use machine::{Effect, Event, State, Status};
 use portal::Portal;
 use savepoints::Savepoint;
 use std::collections::{BTreeMap, VecDeque};
@@ -43,13 +43,17 @@ pub struct Session {
     state: State,
     /// The statement of [`machine::Operation::SingleStatement`].
     recorded: Option<Portal>,
-    statements: BTreeMap<String, Arc<Plan>>,
+    statements: BTreeMap<String, Arc<Analysis>>,
     /// Cursors among them.
     portals: BTreeMap<String, Portal>,
     /// How many it has had.
     portals_kept: u64,
     savepoints: VecDeque<Savepoint>,
+    /// Of a transaction that has failed, for `AND CHAIN`: its settings are rolled back at once.
+    failed_modes: Vec<Assignment>,
     watch: Watch,
+    /// Its client was told that this process leads.
+    has_led: bool,
 }
 
 impl Session {
@@ -81,7 +85,9 @@ impl Session {
                 portals,
                 portals_kept: 0,
                 savepoints: VecDeque::new(),
+                failed_modes: Vec::new(),
                 watch,
+                has_led: false,
             },
             unknown,
         ))
@@ -117,6 +123,15 @@ impl Session {
         }
     }
 
+    /// # Errors
+    /// Another process has taken over. A pool would keep a connection that only refuses, so the caller ends it.
+    pub fn check_still_leads(&self) -> Result {
+        match self.has_led.then(|| self.shared.console.daemon.must_lead()) {
+            Some(Err(elsewhere)) => Err(SqlError::new("57P01", format!("terminating connection: {elsewhere}"))),
+            _ => Ok(()),
+        }
+    }
+
     /// Runs a string of statements up to its first error, and ends an implicit transaction.
     pub async fn query(&mut self, text: &str, client: &mut dyn Client) {
         self.statements.remove("");
@@ -138,8 +153,8 @@ impl Session {
         }
         for (index, statement) in statements.into_iter().enumerate() {
             self.start(count == 1, client)?;
-            let plan = self.plan(statement, &[], client).await?;
-            let mut portal = Portal::without_parameters(plan, Formats::default())?;
+            let analysis = self.analyse(statement, &[], client).await?;
+            let mut portal = Portal::without_parameters(analysis, Formats::default())?;
             let tag = self.run(&mut portal, Demand::ALL, client).await?;
             // A commit that fails takes the place of the last tag.
             if index + 1 == count {
@@ -185,6 +200,7 @@ impl Session {
 
     pub fn report_settings(&mut self, client: &mut dyn Client) {
         let is_standby = self.shared.console.daemon.must_lead().is_err();
+        self.has_led |= !is_standby;
         let mut settings = self.shared.lock_settings();
         settings.set_standby(is_standby);
         for (name, value) in settings.news() {
@@ -211,6 +227,9 @@ impl Session {
     /// Takes a step, and does of its effect what needs no waiting.
     fn apply(&mut self, event: Event, client: &mut dyn Client) -> Result<Effect> {
         let step = machine::step(self.state, event);
+        if (self.state.status, step.state.status) == (Status::InTransaction, Status::Failed) {
+            self.failed_modes = self.modes();
+        }
         self.state = step.state;
         if let Some(warning) = step.warning {
             self.notify("WARNING", &warning.into(), client);

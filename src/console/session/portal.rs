@@ -1,8 +1,8 @@
 //! A statement with its parameters, and the prepared statements and portals that a session keeps by name.
 
 use super::Session;
+use super::analysis::{self, Analysis, Subject};
 use super::machine::Status;
-use super::plan::{self, Plan, Subject};
 use super::rows::Rows;
 use crate::console::database::Values;
 use crate::console::error::{Result, SqlError};
@@ -12,7 +12,7 @@ use crate::limits::{CONSOLE_KEPT_BYTES_MAX, CONSOLE_PORTALS_MAX, CONSOLE_PREPARE
 use std::sync::Arc;
 
 pub(super) struct Portal {
-    pub plan: Arc<Plan>,
+    pub analysis: Arc<Analysis>,
     /// Text forms.
     pub parameters: Values,
     pub formats: Formats,
@@ -33,9 +33,10 @@ pub(super) enum Progress {
 
 impl Portal {
     /// That of an `EXECUTE` is one of the statement that it names.
-    pub fn new(plan: Arc<Plan>, parameters: Values, formats: Formats) -> Result<Self> {
-        let (Statement::Execute { name, arguments }, Subject::Inner(inner)) = (&plan.statement, &plan.subject) else {
-            return Ok(Self { plan, parameters, formats, progress: Progress::Bound, number: 0 });
+    pub fn new(analysis: Arc<Analysis>, parameters: Values, formats: Formats) -> Result<Self> {
+        let (Statement::Execute { name, arguments }, Subject::Inner(inner)) = (&analysis.statement, &analysis.subject)
+        else {
+            return Ok(Self { analysis, parameters, formats, progress: Progress::Bound, number: 0 });
         };
         if arguments.len() != inner.parameters.len() {
             let (given, needed) = (arguments.len(), inner.parameters.len());
@@ -45,37 +46,37 @@ impl Portal {
         if matches!(inner.statement, Statement::Execute { .. }) {
             return Err(SqlError::new("0A000", format!("prepared statement \"{name}\" is an EXECUTE itself")));
         }
-        Self::new(Arc::clone(inner), plan::arguments(arguments), formats)
+        Self::new(Arc::clone(inner), analysis::arguments(arguments), formats)
     }
 
-    pub fn without_parameters(plan: Arc<Plan>, formats: Formats) -> Result<Self> {
-        if !plan.parameters.is_empty() {
+    pub fn without_parameters(analysis: Arc<Analysis>, formats: Formats) -> Result<Self> {
+        if !analysis.parameters.is_empty() {
             return Err(SqlError::new("42P02", "there is no parameter $1"));
         }
-        Self::new(plan, Values::new(), formats)
+        Self::new(analysis, Values::new(), formats)
     }
 
     fn bytes(&self) -> usize {
         let values: usize = self.parameters.iter().flatten().map(|value| value.len()).sum();
-        self.plan.bytes() + values
+        self.analysis.bytes() + values
     }
 }
 
 impl Session {
-    pub(super) fn statement(&self, name: &str) -> Result<Arc<Plan>> {
+    pub(super) fn statement(&self, name: &str) -> Result<Arc<Analysis>> {
         let missing = || SqlError::new("26000", format!("prepared statement \"{name}\" does not exist"));
         self.statements.get(name).cloned().ok_or_else(missing)
     }
 
-    pub(super) fn keep_statement(&mut self, name: &str, plan: Arc<Plan>) -> Result {
+    pub(super) fn keep_statement(&mut self, name: &str, analysis: Arc<Analysis>) -> Result {
         if !name.is_empty() {
             if self.statements.contains_key(name) {
                 return Err(SqlError::new("42P05", format!("prepared statement \"{name}\" already exists")));
             }
-            let kept = self.statements.iter().map(|(name, plan)| name.len() + plan.bytes());
-            room(kept, name.len() + plan.bytes(), CONSOLE_PREPARED_MAX, "prepared statements")?;
+            let kept = self.statements.iter().map(|(name, analysis)| name.len() + analysis.bytes());
+            room(kept, name.len() + analysis.bytes(), CONSOLE_PREPARED_MAX, "prepared statements")?;
         }
-        self.statements.insert(name.into(), plan);
+        self.statements.insert(name.into(), analysis);
         Ok(())
     }
 

@@ -1,7 +1,7 @@
 //! Running a statement.
 
+use super::analysis::{Analysis, Subject};
 use super::machine::{Effect, Event, Kind, Rule, Status};
-use super::plan::{Plan, Subject};
 use super::portal::{Portal, Progress};
 use super::rows::{Rows, Sink, Wanted};
 use super::{Client, Protocol, Reply, Session, subscribe};
@@ -34,16 +34,16 @@ impl Session {
         demand: Demand,
         client: &mut dyn Client,
     ) -> Result<Option<String>> {
-        let plan = Arc::clone(&portal.plan);
-        let fields = self.fields(&plan);
+        let analysis = Arc::clone(&portal.analysis);
+        let fields = self.fields(&analysis);
         if matches!(portal.progress, Progress::Bound) {
-            client.push(Reply::Starting { has_rows: fields.is_some(), is_streaming: plan.kind == Kind::Subscribe });
+            client.push(Reply::Starting { has_rows: fields.is_some(), is_streaming: analysis.kind == Kind::Subscribe });
             portal.progress = Progress::Done;
             if let Some(tag) = self.begin_to_run(portal, client).await? {
                 return Ok(Some(tag));
             }
         }
-        if let (Statement::Fetch(fetch), Progress::Fetching(left)) = (&plan.statement, &mut portal.progress) {
+        if let (Statement::Fetch(fetch), Progress::Fetching(left)) = (&analysis.statement, &mut portal.progress) {
             return self.fetch(fetch, left, &portal.formats, demand, client).await;
         }
         let Progress::Open(rows) = &mut portal.progress else {
@@ -70,19 +70,19 @@ impl Session {
 
     /// Answers the tag of a statement that is over. Else the portal is open.
     async fn begin_to_run(&mut self, portal: &mut Portal, client: &mut dyn Client) -> Result<Option<String>> {
-        let plan = Arc::clone(&portal.plan);
-        if let Some(tag) = self.control_transaction(&plan.statement, client).await? {
+        let analysis = Arc::clone(&portal.analysis);
+        if let Some(tag) = self.control_transaction(&analysis.statement, client).await? {
             return Ok(Some(tag.into()));
         }
-        self.permit(&plan)?;
-        if plan.kind == Kind::Subscribe && client.protocol() == Protocol::Http && plan.fields.is_some() {
+        self.permit(&analysis)?;
+        if analysis.kind == Kind::Subscribe && client.protocol() == Protocol::Http && analysis.fields.is_some() {
             return Err(SqlError::new("0A000", "SUBSCRIBE is unsupported via this API").with_hint("Use /ws."));
         }
-        let effect = self.apply(self.event_of(plan.kind), client)?;
-        if plan.kind == Kind::Single {
+        let effect = self.apply(self.event_of(analysis.kind), client)?;
+        if analysis.kind == Kind::Single {
             return self.single(portal, effect, client).await.map(|tag| Some(tag.into()));
         }
-        let tag = match (&plan.statement, &plan.subject) {
+        let tag = match (&analysis.statement, &analysis.subject) {
             (Statement::Declare { name, .. }, Subject::Inner(inner)) => {
                 self.declare(name, inner, &portal.parameters, client).await?
             }
@@ -94,10 +94,10 @@ impl Session {
                 portal.progress = Progress::Fetching(fetch.count);
                 return Ok(None);
             }
-            _ => match self.housekeep(&plan, client)? {
+            _ => match self.housekeep(&analysis, client)? {
                 Some(tag) => tag.into(),
                 None => {
-                    portal.progress = Progress::Open(self.open_rows(&plan, &portal.parameters, client).await?);
+                    portal.progress = Progress::Open(self.open_rows(&analysis, &portal.parameters, client).await?);
                     return Ok(None);
                 }
             },
@@ -126,17 +126,41 @@ impl Session {
                 self.assign(modes, true)?;
                 tag
             }
-            Statement::Rollback => self.apply(Event::Rollback, client).map(|_| "ROLLBACK")?,
+            Statement::Commit { is_chained } => self.finish(Event::Commit, *is_chained, client).await?,
+            Statement::Rollback { is_chained } => self.finish(Event::Rollback, *is_chained, client).await?,
             Statement::Savepoint(name) => self.savepoint(name, client).map(|()| "SAVEPOINT")?,
             Statement::Release(name) => self.release(name, client).map(|()| "RELEASE")?,
             Statement::RollbackTo(name) => self.roll_back_to(name, client).await.map(|()| "ROLLBACK")?,
-            Statement::Commit => match self.apply(Event::Commit, client)? {
-                Effect::RollBack => "ROLLBACK",
-                Effect::RunRecorded => self.run_recorded(client).await.map(|()| "COMMIT")?,
-                _ => self.commit().await.map(|()| "COMMIT")?,
-            },
             _ => return Ok(None),
         }))
+    }
+
+    /// `COMMIT` or `ROLLBACK`. A chain begins the next transaction, with the same modes.
+    async fn finish(&mut self, event: Event, is_chained: bool, client: &mut dyn Client) -> Result<&'static str> {
+        let chained = match self.state.status {
+            _ if !is_chained => None,
+            Status::InTransaction => Some(self.modes()),
+            Status::Failed => Some(std::mem::take(&mut self.failed_modes)),
+            _ => return Err(SqlError::new("25P01", "AND CHAIN can only be used in transaction blocks")),
+        };
+        let tag = match self.apply(event, client)? {
+            effect if effect == Effect::RollBack || event == Event::Rollback => "ROLLBACK",
+            Effect::RunRecorded => self.run_recorded(client).await.map(|()| "COMMIT")?,
+            _ => self.commit().await.map(|()| "COMMIT")?,
+        };
+        if let Some(modes) = chained {
+            self.start(true, client)?;
+            self.apply(Event::Begin, client)?;
+            self.assign(&modes, true)?;
+        }
+        Ok(tag)
+    }
+
+    pub(super) fn modes(&self) -> Vec<Assignment> {
+        let settings = self.shared.lock_settings();
+        ["transaction_isolation", "transaction_read_only"]
+            .map(|name| (name.into(), Some(settings.get(name).into())))
+            .into()
     }
 
     fn assign(&self, assignments: &[Assignment], is_local: bool) -> Result {
@@ -151,8 +175,8 @@ impl Session {
     }
 
     /// Runs a statement that changes only the session; `None` for every other.
-    fn housekeep(&mut self, plan: &Plan, client: &mut dyn Client) -> Result<Option<&'static str>> {
-        let (done, tag) = match (&plan.statement, &plan.subject) {
+    fn housekeep(&mut self, analysis: &Analysis, client: &mut dyn Client) -> Result<Option<&'static str>> {
+        let (done, tag) = match (&analysis.statement, &analysis.subject) {
             (Statement::Set { tag, assignments, is_local }, _) => {
                 if *is_local && self.state.status == Status::Started {
                     let warning =
@@ -189,12 +213,12 @@ impl Session {
 
     pub(super) async fn open_rows(
         &mut self,
-        plan: &Plan,
+        analysis: &Analysis,
         parameters: &Values,
         client: &mut dyn Client,
     ) -> Result<Rows> {
         let console = &self.shared.console;
-        Ok(match (&plan.statement, &plan.subject) {
+        Ok(match (&analysis.statement, &analysis.subject) {
             (Statement::Query(query), Subject::Prepared(prepared)) => {
                 let context = self.context();
                 let answer = prepared.execute(own_parameters(&**prepared, parameters), &context);

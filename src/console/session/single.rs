@@ -1,7 +1,7 @@
 //! Statements that change something: who may, and those that cannot be rolled back.
 
+use super::analysis::{Analysis, Subject};
 use super::machine::{Effect, Event, Kind, Rule};
-use super::plan::{Plan, Subject};
 use super::portal::{Portal, Progress};
 use super::run::own_parameters;
 use super::{Client, Session};
@@ -12,7 +12,7 @@ use crate::console::statement::Statement;
 use futures::TryStreamExt;
 use std::sync::Arc;
 
-impl Plan {
+impl Analysis {
     /// The tag of one of [`Kind::Single`].
     fn fixed_tag(&self) -> &'static str {
         match (&self.statement, &self.subject) {
@@ -34,10 +34,10 @@ impl Plan {
 
 impl Session {
     /// Refuses what the user's role does not allow, with an audit line.
-    pub(super) fn permit(&self, plan: &Plan) -> Result {
-        let (needed, what) = match (&plan.statement, plan.kind) {
+    pub(super) fn permit(&self, analysis: &Analysis) -> Result {
+        let (needed, what) = match (&analysis.statement, analysis.kind) {
             (Statement::Command(command), _) => (command.needs(), command.tag()),
-            (_, Kind::Single) => (Role::Admin, plan.fixed_tag()),
+            (_, Kind::Single) => (Role::Admin, analysis.fixed_tag()),
             (_, Kind::Write) => (Role::Operator, "writing"),
             (_, Kind::Read | Kind::Subscribe) => (Role::Operator, "reading rows"),
             _ => return Ok(()),
@@ -45,7 +45,7 @@ impl Session {
         let permitted = self.shared.needs(needed, what);
         if permitted.is_err() {
             audit(Some(&self.shared.login.peer), "statement", what, &permitted);
-        } else if plan.kind == Kind::Write
+        } else if analysis.kind == Kind::Write
             && self.shared.lock_settings().get("transaction_isolation").ends_with("serializable")
         {
             return Err(SqlError::new("0A000", "a serializable transaction can only read")
@@ -61,9 +61,10 @@ impl Session {
         effect: Effect,
         client: &mut dyn Client,
     ) -> Result<&'static str> {
-        let (plan, parameters) = (Arc::clone(&portal.plan), std::mem::take(&mut portal.parameters));
-        let tag = plan.fixed_tag();
-        let portal = Portal { plan, parameters, formats: portal.formats.clone(), progress: Progress::Bound, number: 0 };
+        let (analysis, parameters) = (Arc::clone(&portal.analysis), std::mem::take(&mut portal.parameters));
+        let tag = analysis.fixed_tag();
+        let portal =
+            Portal { analysis, parameters, formats: portal.formats.clone(), progress: Progress::Bound, number: 0 };
         if effect == Effect::Record {
             self.recorded = Some(portal);
         } else {
@@ -84,9 +85,9 @@ impl Session {
 
     /// Nothing interrupts it (rule "known outcome").
     async fn run_and_end(&mut self, portal: Portal, client: &mut dyn Client) -> Result {
-        let Portal { plan, parameters, .. } = portal;
+        let Portal { analysis, parameters, .. } = portal;
         let (context, peer) = (self.context(), &self.shared.login.peer);
-        let notices = match (&plan.statement, &plan.subject) {
+        let notices = match (&analysis.statement, &analysis.subject) {
             (Statement::Command(command), _) => vec![("00000", command.run(&self.shared.console.daemon, peer).await?)],
             (_, Subject::Prepared(prepared)) => {
                 let ran = async {
@@ -94,7 +95,7 @@ impl Session {
                     answer.rows.try_for_each(|_| std::future::ready(Ok(()))).await.map(|()| answer.notices)
                 };
                 let ran = ran.await;
-                audit(Some(peer), "statement", &plan.heading(), &ran);
+                audit(Some(peer), "statement", &analysis.heading(), &ran);
                 // It may lie in a string that was sent long ago.
                 ran.map_err(|error| SqlError { position: None, ..error })?
             }

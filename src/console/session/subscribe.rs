@@ -49,7 +49,7 @@ pub async fn batches(
     asked: &Subscribe,
 ) -> Result<BoxStream<'static, Result<Batch>>> {
     if self::table(context, &asked.table)?.columns != table.columns {
-        return Err(SqlError::new("0A000", "cached plan must not change result type").with_hint("Prepare it again."));
+        return Err(SqlError::stale());
     }
     let updates = context.database()?.subscribe(table, asked.with_rows).await?;
     let shape = Shape { with_progress: asked.with_progress, columns: table.columns.len() };

@@ -2,6 +2,7 @@
 
 use super::bind::{Binder, Bound, Change, Output};
 use super::catalog::{self, Origin};
+use super::explain::Explanation;
 use super::expr::{Column, Expr, Ids, Op};
 use super::optimise::optimise;
 use super::plan::{Node, Plan, Scan};
@@ -17,6 +18,7 @@ use std::sync::Arc;
 
 pub enum Outcome {
     Planned(Arc<Compiled>),
+    Explained(Explanation),
     Definition(Definition),
 }
 
@@ -54,7 +56,8 @@ impl SqlEngine {
 
 fn compile(text: &str, parameters: Vec<Type>, context: &dyn Context, depth_max: usize) -> Result<Outcome> {
     let mut binder = Binder::new(text, context, parameters, depth_max);
-    let (mut bound, change, as_of) = match parse_statement(text, depth_max)? {
+    let (parsed, is_explained) = parse_statement(text, depth_max)?;
+    let (mut bound, change, as_of) = match parsed {
         Parsed::Definition(definition) => return Ok(Outcome::Definition(definition)),
         Parsed::Query { query, as_of } => (binder.query(&query)?, None, as_of),
         Parsed::Write(write) => binder.write(&write).map(|(bound, change)| (bound, Some(change), None))?,
@@ -79,7 +82,8 @@ fn compile(text: &str, parameters: Vec<Type>, context: &dyn Context, depth_max: 
     };
     let point = point(&plan, &outputs).filter(|_| access == Access::Read);
     let Binder { zone, used, .. } = binder;
-    Ok(Outcome::Planned(Arc::new(Compiled { description, plan, outputs, change, as_of, point, zone, used })))
+    let compiled = Compiled { description, plan, outputs, change, as_of, point, zone, used };
+    Ok(if is_explained { Outcome::Explained(Explanation::of(&compiled)) } else { Outcome::Planned(Arc::new(compiled)) })
 }
 
 fn as_text(binder: &mut Binder<'_>, term: &Term) -> Result<Expr> {

@@ -3,10 +3,11 @@
 use super::SqlEngine;
 use super::bind::Binder;
 use super::catalog::{self, Origin};
-use super::errors::{fail, refusal};
+use super::errors::fail;
+use super::sequence::Sequences;
 use super::syntax::{ColumnDefinition, Definition, Name};
-use super::types::modifier;
-use crate::console::database::TableColumn;
+use super::types::{INT2, INT4, INT8, modifier};
+use crate::console::database::{SEQUENCES, TableColumn};
 use crate::console::engine::{Access, Answer, Context, Description, Prepared};
 use crate::console::error::{Result, SqlError};
 use crate::limits::{SQL_COLUMNS_MAX, SQL_DEPTH_MAX};
@@ -43,37 +44,50 @@ impl Prepared for PreparedDefinition {
     async fn execute(&self, _: &[Option<Bytes>], context: &Arc<dyn Context>) -> Result<Answer> {
         let notices = match self.written.clone() {
             Definition::Create { table, columns, key, if_not_exists } => {
-                let own = context.clone();
-                let columns = self.engine.workers.run(move |_| table_columns(&*own, &columns, &key)).await?;
+                let (own, name) = (context.clone(), table.last().to_owned());
+                let columns = self.engine.workers.run(move |_| table_columns(&*own, &name, &columns, &key)).await?;
                 create(&**context, &table, columns, if_not_exists).await?
             }
-            Definition::Drop { tables, if_exists } => drop_all(&**context, &tables, if_exists).await?,
+            Definition::Drop { tables, if_exists } => {
+                drop_all(&**context, &self.engine.sequences, &tables, if_exists).await?
+            }
         };
         Ok(Answer { rows: futures::stream::empty().boxed(), tag: Some(tag(&self.written).to_owned()), notices })
     }
 }
 
-fn table_columns(context: &dyn Context, columns: &[ColumnDefinition], key: &[String]) -> Result<Vec<TableColumn>> {
+fn table_columns(
+    context: &dyn Context,
+    table: &str,
+    columns: &[ColumnDefinition],
+    key: &[String],
+) -> Result<Vec<TableColumn>> {
     if columns.len().max(key.len()) > SQL_COLUMNS_MAX {
         return fail("54011", format!("tables can have at most {SQL_COLUMNS_MAX} columns"));
     }
     if let Some(name) = key.iter().find(|name| columns.iter().all(|column| column.name != **name)) {
         return fail("42703", format!("column \"{name}\" named in key does not exist"));
     }
-    let define = |(index, ColumnDefinition { name, type_name, not_null, default }): (usize, &ColumnDefinition)| {
-        if columns[..index].iter().any(|other| other.name == *name) {
-            return fail("42701", format!("column \"{name}\" specified more than once"));
-        }
-        if type_name.name.contains("serial") {
-            return Err(
-                refusal("sequences").with_hint("Use uuid DEFAULT gen_random_uuid(), or give the numbers yourself.")
-            );
-        }
-        let (ty, modifier) = modifier::resolve(type_name)?;
-        Binder::new("", context, Vec::new(), SQL_DEPTH_MAX).default_of(name, (ty, modifier), default.as_deref())?;
-        let (type_name, key) = (format!("{}{}", ty.name(), modifier::printed(ty, modifier)), key.contains(name));
-        Ok(TableColumn { name: name.clone(), type_name, key, not_null: *not_null || key, default: default.clone() })
-    };
+    let define =
+        |(index, ColumnDefinition { name, type_name, not_null, default, numbering }): (usize, &ColumnDefinition)| {
+            if columns[..index].iter().any(|other| other.name == *name) {
+                return fail("42701", format!("column \"{name}\" specified more than once"));
+            }
+            let (ty, modifier) = modifier::resolve(type_name)?;
+            if numbering.is_some() && !matches!(ty, INT2 | INT4 | INT8) {
+                return fail("22023", "identity column type must be smallint, integer, or bigint");
+            }
+            Binder::new("", context, Vec::new(), SQL_DEPTH_MAX).default_of(name, (ty, modifier), default.as_deref())?;
+            let (type_name, key) = (format!("{}{}", ty.name(), modifier::printed(ty, modifier)), key.contains(name));
+            let default = default.clone().or(numbering.map(|numbering| numbering.text(table, name)));
+            Ok(TableColumn {
+                name: name.clone(),
+                type_name,
+                key,
+                not_null: *not_null || key || numbering.is_some(),
+                default,
+            })
+        };
     columns.iter().enumerate().map(define).collect()
 }
 
@@ -86,6 +100,9 @@ async fn create(context: &dyn Context, name: &Name, columns: Vec<TableColumn>, i
             format!("cannot create \"{name}\": tables of one's own stand in \"{schema}\""),
         )
         .with_hint("Leave the schema out."));
+    }
+    if name.last() == SEQUENCES {
+        return fail("42939", format!("the name \"{SEQUENCES}\" is reserved"));
     }
     match database.create_table(name.last(), columns).await {
         Err(error) if error.code == "42P07" && if_not_exists => {
@@ -100,7 +117,7 @@ async fn create(context: &dyn Context, name: &Name, columns: Vec<TableColumn>, i
 }
 
 /// Looks at all names before it drops the first.
-async fn drop_all(context: &dyn Context, names: &[Name], if_exists: bool) -> Result<Notices> {
+async fn drop_all(context: &dyn Context, sequences: &Sequences, names: &[Name], if_exists: bool) -> Result<Notices> {
     let (mut tables, mut notices) = (Vec::new(), Vec::new());
     for name in names {
         match catalog::find(context, name) {
@@ -115,7 +132,9 @@ async fn drop_all(context: &dyn Context, names: &[Name], if_exists: bool) -> Res
     // The database refuses a replicated one: that comes first.
     tables.sort_by_key(|table| table.is_local);
     for table in tables {
-        context.database()?.drop_table(&table).await?;
+        let database = context.database()?;
+        database.drop_table(&table).await?;
+        sequences.forget(&*database, &table).await;
     }
     Ok(notices)
 }

@@ -2,6 +2,7 @@
 
 use super::functions::Overload;
 use super::plan::Plan;
+use super::sequence::Sequence;
 use super::types::{BOOL, Type, Value, order};
 use std::cmp::Ordering;
 use std::collections::{BTreeSet, HashSet};
@@ -32,6 +33,8 @@ pub enum Op {
     Parameter(usize),
     Column(u32),
     Call(&'static Overload),
+    /// The next number of a sequence.
+    Next(Sequence),
     Cast {
         is_explicit: bool,
     },
@@ -189,8 +192,14 @@ impl Expr {
         1 + self.args.iter().map(Self::size).sum::<usize>()
     }
 
+    pub fn has_subquery(&self) -> bool {
+        matches!(self.op, Op::Subquery(..)) || self.args.iter().any(Self::has_subquery)
+    }
+
     pub fn is_volatile(&self) -> bool {
-        matches!(self.op, Op::Call(overload) if overload.is_volatile()) || self.args.iter().any(Self::is_volatile)
+        matches!(self.op, Op::Call(overload) if overload.is_volatile())
+            || matches!(self.op, Op::Next(_))
+            || self.args.iter().any(Self::is_volatile)
     }
 
     pub fn conjuncts(self) -> Vec<Self> {

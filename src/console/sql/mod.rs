@@ -10,12 +10,14 @@ mod catalog;
 mod compiled;
 mod definition;
 mod errors;
+mod explain;
 mod expr;
 mod functions;
 mod optimise;
 mod plan;
 mod prepared;
 mod run;
+mod sequence;
 mod syntax;
 mod types;
 mod worker;
@@ -31,6 +33,7 @@ use std::sync::Arc;
 pub struct SqlEngine {
     memory: Arc<run::Memory>,
     workers: Arc<worker::Workers>,
+    sequences: Arc<sequence::Sequences>,
 }
 
 /// Tries a statement that is short and shallow where the caller is, which saves a thread. `work` gets the depth that it may have.
@@ -42,7 +45,11 @@ fn if_small<T>(statement: &str, work: impl FnOnce(usize) -> Result<T>) -> Option
 impl SqlEngine {
     /// `memory_bytes` is what all statements may hold together.
     pub fn new(memory_bytes: usize) -> Result<Self> {
-        Ok(Self { memory: Arc::new(run::Memory::new(memory_bytes)?), workers: Arc::new(worker::Workers::new()) })
+        Ok(Self {
+            memory: Arc::new(run::Memory::new(memory_bytes)?),
+            workers: Arc::new(worker::Workers::new()),
+            sequences: Arc::default(),
+        })
     }
 }
 
@@ -67,6 +74,7 @@ impl Engine for SqlEngine {
             compiled::Outcome::Planned(compiled) => {
                 Arc::new(prepared::PreparedQuery::new(self.clone(), statement, compiled))
             }
+            compiled::Outcome::Explained(explanation) => Arc::new(explanation),
             compiled::Outcome::Definition(written) => {
                 Arc::new(definition::PreparedDefinition::new(self.clone(), written))
             }

@@ -183,6 +183,12 @@ impl Plan {
         Self::new(Node::Join(Join { kind, keys: Vec::new(), conditions, is_lateral }), vec![self, right])
     }
 
+    pub fn has_only_constants(&self) -> bool {
+        matches!(self.node, Node::Values(..) | Node::Map(_) | Node::Filter(_))
+            && !self.node.exprs().into_iter().any(|expr| expr.has_subquery() || expr.is_volatile())
+            && self.inputs.iter().all(|input| input.has_only_constants())
+    }
+
     pub fn has(&self, id: u32) -> bool {
         self.columns.iter().any(|column| column.id == id)
     }

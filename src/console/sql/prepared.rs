@@ -4,7 +4,7 @@ use super::SqlEngine;
 use super::compiled::{Compiled, Outcome, Point};
 use super::errors::{fail, internal};
 use super::expr::{Expr, Op};
-use super::functions::Session;
+use super::functions::Caller;
 use super::run::{self, Env};
 use super::types::text_form::utf8;
 use super::types::{Type, Value};
@@ -78,8 +78,7 @@ impl PreparedQuery {
                 *self.compiled.lock() = compiled.clone();
                 Ok(compiled)
             }
-            // JDBC knows these words, and prepares again.
-            _ => fail("0A000", "cached plan must not change result type"),
+            _ => Err(SqlError::stale()),
         }
     }
 }
@@ -131,7 +130,11 @@ async fn look_up(point: &Point, parameters: &[Value], transaction: &dyn Transact
 impl Run {
     fn begin(self, worker: Arc<Worker>) -> Result<(Env, Arc<Compiled>)> {
         let parameters = values_of(&self.parameters, &self.compiled)?;
-        let env = Env::new(Session::new(self.context.clone(), worker.clone()), parameters, self.engine.memory);
+        let env = Env::new(
+            Caller::new(self.context.clone(), worker.clone(), self.engine.sequences),
+            parameters,
+            self.engine.memory,
+        );
         let transaction = match &self.compiled.as_of {
             Some(time) if self.compiled.reads_tables() => {
                 let at = env
@@ -155,19 +158,24 @@ impl Run {
         run::write(&env, &compiled.plan, change, &compiled.outputs)
     }
 
-    /// Waits for the first rows, so that most errors come before anything is answered.
+    /// Waits for the first rows. As in PostgreSQL, an error comes among them, unless the query only computes constants.
     async fn query(self) -> Result<Answer> {
+        let is_folded = self.compiled.plan.has_only_constants();
         // `None` ends the rows: a thread that dies must not look like one that is done.
         let (sender, mut batches) = mpsc::channel::<Result<Option<Vec<Values>>>>(1);
         let leash = self.engine.workers.clone().start(move |worker| {
             let end = self.send_rows(worker, &|rows| sender.blocking_send(Ok(Some(rows))).is_ok());
             _ = sender.blocking_send(end.map(|()| None));
         })?;
-        let Some(first) = batches.recv().await.ok_or_else(ended_early)?? else { return Ok(answer(Vec::new(), None)) };
+        let first = match batches.recv().await.ok_or_else(ended_early)?.transpose() {
+            None => return Ok(answer(Vec::new(), None)),
+            Some(Err(error)) if is_folded => return Err(error),
+            Some(first) => first,
+        };
         let rest = futures::stream::try_unfold((batches, leash), async |(mut batches, leash)| {
             Ok(batches.recv().await.ok_or_else(ended_early)??.map(|rows| (rows, (batches, leash))))
         });
-        Ok(Answer { rows: futures::stream::iter([Ok(first)]).chain(rest).boxed(), tag: None, notices: Vec::new() })
+        Ok(Answer { rows: futures::stream::iter([first]).chain(rest).boxed(), tag: None, notices: Vec::new() })
     }
 
     fn send_rows(self, worker: Arc<Worker>, send: &dyn Fn(Vec<Values>) -> bool) -> Result {

@@ -26,8 +26,12 @@ pub enum Statement {
         tag: &'static str,
         modes: Vec<Assignment>,
     },
-    Commit,
-    Rollback,
+    Commit {
+        is_chained: bool,
+    },
+    Rollback {
+        is_chained: bool,
+    },
     Savepoint(String),
     Release(String),
     RollbackTo(String),
@@ -126,8 +130,24 @@ pub struct CopyFrom {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CopyFormat {
-    Lines { is_csv: bool, has_header: bool, delimiter: u8, null: String },
+    Lines { csv: Option<Quoting>, has_header: bool, delimiter: u8, null: String },
     Binary,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Quoting {
+    pub quote: u8,
+    /// Within quotes it stands before a quote, and before itself.
+    pub escape: u8,
+}
+
+impl Quoting {
+    pub const USUAL: Self = Self { quote: b'"', escape: b'"' };
+
+    #[must_use]
+    pub const fn escapes(self, byte: u8) -> bool {
+        byte == self.quote || byte == self.escape
+    }
 }
 
 /// What an operator asks of the daemon.
@@ -153,7 +173,7 @@ impl Statement {
     /// Whether a failed transaction takes it.
     #[must_use]
     pub const fn is_exit(&self) -> bool {
-        matches!(self, Self::Commit | Self::Rollback | Self::RollbackTo(_) | Self::Empty)
+        matches!(self, Self::Commit { .. } | Self::Rollback { .. } | Self::RollbackTo(_) | Self::Empty)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::lexer::Class;
 use super::parser::Parser;
-use super::{CopyFormat, CopyFrom, Fetch, Query, Statement, Subscribe, TableName, inner, unsupported};
+use super::{CopyFormat, CopyFrom, Fetch, Query, Quoting, Statement, Subscribe, TableName, inner, unsupported};
 use crate::console::error::{Result, SqlError};
 use crate::console::settings::read;
 use crate::postgres::quote;
@@ -129,6 +129,7 @@ fn copy_format(options: &[(String, String)]) -> Result<CopyFormat> {
             .map_or(Ok(CopyFormat::Binary), |(name, value)| Err(bad_option(name, value, "FORMAT binary alone")));
     }
     let (mut has_header, mut delimiter, mut null) = if is_csv { (false, b',', "") } else { (false, b'\t', "\\N") };
+    let (mut quote, mut escape) = (Quoting::USUAL.quote, None);
     for (name, value) in options {
         match (&**name, value.as_bytes(), read::flag(value)) {
             ("format", ..) if is_csv || format.as_deref() == Some("text") => {}
@@ -137,13 +138,17 @@ fn copy_format(options: &[(String, String)]) -> Result<CopyFormat> {
                 delimiter = *byte
             }
             ("null", ..) => null = value,
-            ("quote" | "escape", b"\"", _) if is_csv => {}
+            ("quote", [byte], _) if is_csv && !b"\r\n".contains(byte) => quote = *byte,
+            ("escape", [byte], _) if is_csv && !b"\r\n".contains(byte) => escape = Some(*byte),
+            ("delimiter" | "quote" | "escape", [] | [_, _, ..], _) => {
+                return Err(unsupported(&format!("a COPY {name} that is not one byte"), "Choose one ASCII character."));
+            }
             ("encoding", ..) if ["utf8", "utf-8"].contains(&&*value.to_ascii_lowercase()) => {}
             _ => {
                 return Err(bad_option(
                     name,
                     value,
-                    "FORMAT binary, or FORMAT text or csv with HEADER, DELIMITER, NULL",
+                    "FORMAT binary, or FORMAT text or csv with HEADER, DELIMITER, NULL, and for csv QUOTE, ESCAPE",
                 ));
             }
         }
@@ -151,5 +156,13 @@ fn copy_format(options: &[(String, String)]) -> Result<CopyFormat> {
     if null.bytes().any(|byte| byte == delimiter || b"\r\n".contains(&byte)) {
         return Err(bad_option("null", null, "a NULL without the delimiter or the end of a line"));
     }
-    Ok(CopyFormat::Lines { is_csv, has_header, delimiter, null: null.into() })
+    if is_csv && (quote == delimiter || null.as_bytes().contains(&quote)) {
+        return Err(bad_option(
+            "quote",
+            &char::from(quote).to_string(),
+            "a quote that is not in the delimiter or NULL",
+        ));
+    }
+    let csv = is_csv.then_some(Quoting { quote, escape: escape.unwrap_or(quote) });
+    Ok(CopyFormat::Lines { csv, has_header, delimiter, null: null.into() })
 }

@@ -49,23 +49,23 @@ fn modes(parser: &mut Parser<'_>, prefix: &str) -> Result<Vec<Assignment>> {
 }
 
 pub fn commit(parser: &mut Parser<'_>) -> Result<Statement> {
-    ending(parser).map(|()| Statement::Commit)
+    ending(parser).map(|is_chained| Statement::Commit { is_chained })
 }
 
 pub fn rollback(parser: &mut Parser<'_>) -> Result<Statement> {
-    ending(parser)?;
-    if parser.eat("to") {
+    let is_chained = ending(parser)?;
+    if !is_chained && parser.eat("to") {
         return savepoint_name(parser).map(Statement::RollbackTo);
     }
-    Ok(Statement::Rollback)
+    Ok(Statement::Rollback { is_chained })
 }
 
-fn ending(parser: &mut Parser<'_>) -> Result {
+/// Whether the next transaction is to begin at once.
+fn ending(parser: &mut Parser<'_>) -> Result<bool> {
     parser.eat_any(&["work", "transaction"]);
     match parser.eat_any(&["and no chain", "and chain", "prepared"]) {
-        Some("and chain") => Err(unsupported("AND CHAIN", "End the transaction, and BEGIN the next.")),
         Some("prepared") => Err(unsupported("two-phase commit", "Use COMMIT or ROLLBACK.")),
-        _ => Ok(()),
+        words => Ok(words == Some("and chain")),
     }
 }
 

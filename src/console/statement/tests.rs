@@ -1,4 +1,4 @@
-use super::{Command, CopyFormat, Fetch, Query, Statement, Subscribe, TableName, parse};
+use super::{Command, CopyFormat, Fetch, Query, Quoting, Statement, Subscribe, TableName, parse};
 use crate::limits::CONSOLE_STATEMENT_BYTES_MAX;
 use proptest::prelude::{prop, proptest};
 use std::time::Duration;
@@ -31,7 +31,8 @@ fn the_sessions_own_statements_are_read() {
     let table = TableName { schema: Some("S".into()), name: "t".into() };
     let subscribe = Statement::Subscribe(Subscribe { table, with_rows: false, with_progress: true });
     let timeout = Some(Duration::from_secs(1));
-    let format = CopyFormat::Lines { is_csv: true, has_header: true, delimiter: b',', null: String::new() };
+    let format =
+        CopyFormat::Lines { csv: Some(Quoting::USUAL), has_header: true, delimiter: b',', null: String::new() };
     let select = Statement::Query(Query { text: r#"SELECT "a" FROM "t""#.into(), before: None });
     let cases = [
         ("set TIME ZONE -3.5", set("timezone", "-3.5")),
@@ -39,7 +40,7 @@ fn the_sessions_own_statements_are_read() {
         (r"SET SESSION my.name = E'a\'\n'", set("my.name", "a'\n")),
         ("SHOW TRANSACTION ISOLATION LEVEL", Statement::Show(Some("transaction_isolation".into()))),
         ("show Streams", Statement::ShowView("streams")),
-        ("END WORK AND NO CHAIN", Statement::Commit),
+        ("END WORK AND NO CHAIN", Statement::Commit { is_chained: false }),
         (
             r#"DECLARE c NO SCROLL CURSOR FOR SUBSCRIBE TO "S".T WITH (SNAPSHOT = false, PROGRESS)"#,
             Statement::Declare { name: "c".into(), inner: Box::new(subscribe) },
@@ -61,7 +62,7 @@ fn the_sessions_own_statements_are_read() {
     assert_eq!(one("SAVEPOINT \"_pg3_1\""), Statement::Savepoint("_pg3_1".into()));
     assert_eq!(one("release savepoint a"), Statement::Release("a".into()));
     assert_eq!(one("ROLLBACK TO SAVEPOINT a"), Statement::RollbackTo("a".into()));
-    assert!(matches!(one("COMMIT AND CHAIN"), Statement::Unsupported(_)));
+    assert!(matches!(one("COMMIT PREPARED 'a'"), Statement::Unsupported(_)));
 }
 
 #[test]

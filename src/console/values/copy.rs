@@ -1,7 +1,7 @@
 //! Rows as `COPY … TO STDOUT` writes them.
 
 use crate::console::engine::Field;
-use crate::console::statement::CopyFormat;
+use crate::console::statement::{CopyFormat, Quoting};
 use bytes::{BufMut, Bytes};
 
 pub(super) const SIGNATURE: &[u8] = b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0";
@@ -37,7 +37,7 @@ impl<'a> Copier<'a> {
 }
 
 fn row(format: &CopyFormat, values: &[Option<Bytes>], mut line: Vec<u8>) -> Vec<u8> {
-    let CopyFormat::Lines { is_csv, delimiter, null, .. } = format else {
+    let CopyFormat::Lines { csv: quoting, delimiter, null, .. } = format else {
         tuple(values, &mut line);
         return line;
     };
@@ -45,10 +45,10 @@ fn row(format: &CopyFormat, values: &[Option<Bytes>], mut line: Vec<u8>) -> Vec<
         if index > 0 {
             line.push(*delimiter);
         }
-        match value {
-            None => line.extend(null.as_bytes()),
-            Some(value) if *is_csv => csv(value, *delimiter, null, &mut line),
-            Some(value) => text(value, *delimiter, &mut line),
+        match (value, quoting) {
+            (None, _) => line.extend(null.as_bytes()),
+            (Some(value), Some(quoting)) => csv(value, *delimiter, *quoting, null, &mut line),
+            (Some(value), None) => text(value, *delimiter, &mut line),
         }
     }
     line.push(b'\n');
@@ -74,12 +74,14 @@ fn text(value: &[u8], delimiter: u8, line: &mut Vec<u8>) {
     }
 }
 
-fn csv(value: &[u8], delimiter: u8, null: &str, line: &mut Vec<u8>) {
-    let is_special = |byte: &u8| *byte == delimiter || b"\"\r\n".contains(byte);
+fn csv(value: &[u8], delimiter: u8, quoting: Quoting, null: &str, line: &mut Vec<u8>) {
+    let is_special = |byte: &u8| [delimiter, quoting.quote, b'\r', b'\n'].contains(byte);
     if value != null.as_bytes() && value != b"\\." && !value.iter().any(is_special) {
         return line.extend(value);
     }
-    line.push(b'"');
-    line.extend(value.iter().flat_map(|byte| std::iter::repeat_n(*byte, 1 + usize::from(*byte == b'"'))));
-    line.push(b'"');
+    line.push(quoting.quote);
+    line.extend(
+        value.iter().flat_map(|byte| quoting.escapes(*byte).then_some(quoting.escape).into_iter().chain([*byte])),
+    );
+    line.push(quoting.quote);
 }

@@ -3,8 +3,8 @@
 use super::copy::SIGNATURE;
 use crate::console::database::Values;
 use crate::console::error::{Result, SqlError};
-use crate::console::statement::CopyFormat;
 use crate::console::statement::lexer::digits;
+use crate::console::statement::{CopyFormat, Quoting};
 use crate::limits::CONSOLE_MESSAGE_BYTES_MAX;
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -54,12 +54,12 @@ impl<'a> CopyReader<'a> {
         let row = match self.format {
             _ if self.is_over => return Ok(None),
             CopyFormat::Binary => self.tuple()?,
-            CopyFormat::Lines { is_csv, has_header, delimiter, null } => {
-                let mut line = self.line(*is_csv)?;
+            CopyFormat::Lines { csv, has_header, delimiter, null } => {
+                let mut line = self.line(*csv)?;
                 if *has_header && self.lines == 1 && line.is_some() {
-                    line = self.line(*is_csv)?;
+                    line = self.line(*csv)?;
                 }
-                line.map(|line| fields(&line, *is_csv, *delimiter, null.as_bytes()))
+                line.map(|line| fields(&line, *csv, *delimiter, null.as_bytes()))
             }
         };
         match row {
@@ -79,18 +79,20 @@ impl<'a> CopyReader<'a> {
         SqlError::new("22P04", format!("{what}, in line {} of the COPY", self.lines + ahead))
     }
 
-    fn line(&mut self, is_csv: bool) -> Result<Option<Bytes>> {
+    fn line(&mut self, csv: Option<Quoting>) -> Result<Option<Bytes>> {
         let (at, is_quoted) = &mut self.searched;
+        let escape = csv.map_or(b'\\', |csv| csv.escape);
         let ending = loop {
             match self.buffer[*at..] {
                 // What they mean depends on the next byte.
-                [] | [b'\r' | b'\\'] if !self.has_all => return Ok(None),
+                [] | [b'\r'] if !self.has_all => return Ok(None),
+                [byte] if byte == escape && !self.has_all => return Ok(None),
                 [] if *at == 0 || *is_quoted => return Ok(None),
                 [] => break 0,
                 [b'\r', b'\n', ..] if !*is_quoted => break 2,
                 [b'\r' | b'\n', ..] if !*is_quoted => break 1,
-                [b'\\', _, ..] if !is_csv => *at += 2,
-                [byte, ..] => (*at, *is_quoted) = (*at + 1, *is_quoted != (is_csv && byte == b'"')),
+                [byte, next, ..] if byte == escape && csv.is_none_or(|csv| *is_quoted && csv.escapes(next)) => *at += 2,
+                [byte, ..] => (*at, *is_quoted) = (*at + 1, *is_quoted != csv.is_some_and(|csv| byte == csv.quote)),
             }
         };
         let mut line = self.buffer.split_to(std::mem::take(at)).freeze();
@@ -134,11 +136,14 @@ impl<'a> CopyReader<'a> {
     }
 }
 
-fn fields(mut line: &[u8], is_csv: bool, delimiter: u8, null: &[u8]) -> Values {
+fn fields(mut line: &[u8], csv: Option<Quoting>, delimiter: u8, null: &[u8]) -> Values {
     let mut values = Values::new();
     loop {
         let start = line;
-        let value = if is_csv { csv_field(&mut line, delimiter) } else { text_field(&mut line, delimiter) };
+        let value = match csv {
+            Some(quoting) => csv_field(&mut line, delimiter, quoting),
+            None => text_field(&mut line, delimiter),
+        };
         values.push((start[..start.len() - line.len()] != *null).then(|| value.into()));
         if line.split_off_first().is_none() {
             return values;
@@ -146,15 +151,17 @@ fn fields(mut line: &[u8], is_csv: bool, delimiter: u8, null: &[u8]) -> Values {
     }
 }
 
-fn csv_field(line: &mut &[u8], delimiter: u8) -> Vec<u8> {
+fn csv_field(line: &mut &[u8], delimiter: u8, quoting: Quoting) -> Vec<u8> {
     let (mut value, mut is_quoted) = (Vec::new(), false);
     while let [byte, rest @ ..] = *line
         && (is_quoted || *byte != delimiter)
     {
         *line = rest;
-        match (byte, rest) {
-            (b'"', [b'"', ..]) if is_quoted => value.extend(line.split_off_first()),
-            (b'"', _) => is_quoted = !is_quoted,
+        match rest {
+            [next, ..] if is_quoted && *byte == quoting.escape && quoting.escapes(*next) => {
+                value.extend(line.split_off_first())
+            }
+            _ if *byte == quoting.quote => is_quoted = !is_quoted,
             _ => value.push(*byte),
         }
     }

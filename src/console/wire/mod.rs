@@ -88,6 +88,7 @@ impl Conversation {
             let Some(frame) = frame.filter(|(kind, _)| *kind != b'X') else { return Ok(()) };
             if std::mem::take(&mut self.is_ready) {
                 cancel.forget();
+                self.session.check_still_leads()?;
             }
             tokio::select! {
                 biased;

@@ -155,6 +155,7 @@ fn told(severity: &str, error: &SqlError) -> Vec<(u8, String)> {
         (b'D', error.detail.as_deref()),
         (b'H', error.hint.as_deref()),
         (b'P', position.as_deref()),
+        (b'R', error.routine()),
     ];
     fields.into_iter().filter_map(|(kind, text)| Some((kind, terminable(text?)))).collect()
 }

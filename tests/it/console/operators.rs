@@ -67,13 +67,20 @@ async fn a_client_of_several_hosts_finds_the_leader() {
     let replica =
         format!("[replica]\nkind = 'grpc'\n[[replica.tablets]]\nname = 'r0'\nurl = 'http://127.0.0.1:{port}'\n");
     let sections = replica + &log.section("log");
-    let mut leader = Console::start_with(&sections).await;
+    let leader = Console::start_with(&sections).await;
     let standby = Console::spawn(&sections);
     let refuses = || standby.psql("", &["SHOW STREAMS"]).contains("this is a standby").then_some(());
     standby.daemon.until("it refuses what only the leader knows", refuses).await;
     let hosts = format!("host=127.0.0.1,127.0.0.1 port={},{}", standby.port, leader.port);
     let found = |wanted| standby.psql(&format!("{hosts} target_session_attrs={wanted}"), &["SHOW in_hot_standby"]);
     assert_eq!([found("any"), found("primary"), found("read-write")], ["on\n", "off\n", "off\n"]);
-    leader.daemon.kill();
-    standby.daemon.until("it leads", || (found("primary") == "off\n").then_some(())).await;
+    let words = format!("host=127.0.0.1 port={} user=u", leader.port);
+    let (session, connection) = tokio_postgres::connect(&words, tokio_postgres::NoTls).await.unwrap();
+    tokio::spawn(connection);
+    leader.daemon.signal("STOP");
+    standby.daemon.until("it leads", || (standby.psql("", &["SHOW in_hot_standby"]) == "off\n").then_some(())).await;
+    leader.daemon.signal("CONT");
+    leader.daemon.until("it stands by", || (leader.psql("", &["SHOW in_hot_standby"]) == "on\n").then_some(())).await;
+    assert_eq!(code(session.batch_execute("SELECT 1").await), "57P01");
+    assert_eq!(found("primary"), "off\n");
 }

@@ -102,7 +102,7 @@ async fn savepoints_take_writes_back_as_in_postgresql() {
 async fn copy_from_reads_as_postgresql_does() {
     let many: String = (10..5_010).map(|id| format!("{id}\tv\n")).collect();
     let binary = b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0\0\x02\0\0\0\x04\0\0\0\x07\0\0\0\x01b\xff\xff";
-    let cases: [(&str, &[u8], &str); 11] = [
+    let cases: [(&str, &[u8], &str); 12] = [
         ("t", b"1\ta\\tb\\101\\x42\\\\\n2\t\\N\n\\.\nrest", "COPY 2"),
         (
             "t (v, id) FROM STDIN (FORMAT csv, HEADER, DELIMITER ';')",
@@ -110,6 +110,7 @@ async fn copy_from_reads_as_postgresql_does() {
             "COPY 3",
         ),
         ("t (id) FROM STDIN CSV", b"6\r", "COPY 1"),
+        ("t FROM STDIN (FORMAT csv, QUOTE '#', ESCAPE '!')", b"0,#!#,!!!x\"\n#!\n", "COPY 1"),
         ("t FROM STDIN BINARY", binary, "COPY 1"),
         ("t", many.as_bytes(), "COPY 5000"),
         ("t", b"8\ta\n1\tb\n", "!23505"),
@@ -131,7 +132,7 @@ async fn copy_from_reads_as_postgresql_does() {
             [run("COPY t FROM STDIN"), message(b'S', &[]), message(b'd', &[b"9\ta\n"]), message(b'f', &[b"no\0"])];
         session.pipes(&failed, "1 2 G !57014 <I>");
         let rows = "SELECT string_agg(id || '=' || coalesce(v, '-'), ' ' ORDER BY id) FROM t WHERE id < 11";
-        session.holds(&[(rows, "T (1=a\tbAB\\ 2=- 3=a;\"\r\nb 4=- 5= 6=- 7=b 10=v) SELECT 1 <I>")]);
+        session.holds(&[(rows, "T (0=#,!!x\"\n! 1=a\tbAB\\ 2=- 3=a;\"\r\nb 4=- 5= 6=- 7=b 10=v) SELECT 1 <I>")]);
     })
     .await;
 }

@@ -8,12 +8,13 @@ use crate::console::sql::catalog::Origin;
 use crate::console::sql::errors::{fail, refuse};
 use crate::console::sql::expr::{Column, Expr, Op};
 use crate::console::sql::plan::{Node, Plan, Scan};
+use crate::console::sql::sequence::{Numbering, Sequence};
 use crate::console::sql::syntax::{Action, Body, Conflict, JoinKind, Query, Source, Term, Write, parse_expression};
 use crate::console::sql::types::cast::Coercion;
 use crate::console::sql::types::{TEXT, Type, Value};
 use std::sync::Arc;
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verb {
     Insert,
     Update,
@@ -31,6 +32,8 @@ pub struct Change {
     /// The row to write.
     pub values: Vec<Expr>,
     pub conflict: Option<OnConflict>,
+    /// While the rows of `OVERRIDING SYSTEM VALUE` are bound.
+    is_overriding: bool,
 }
 
 pub struct OnConflict {
@@ -44,6 +47,15 @@ pub struct OnConflict {
 impl Change {
     pub fn exprs(&self) -> impl Iterator<Item = &Expr> {
         self.values.iter().chain(self.conflict.iter().flat_map(|it| it.values.iter().chain(&it.conditions)))
+    }
+
+    fn check_takes_value(&self, index: usize) -> Result {
+        let column = &self.table.columns[index];
+        if self.is_overriding || Numbering::of(&self.table, column) != Some(Numbering::Always) {
+            return Ok(());
+        }
+        Err(SqlError::new("428C9", format!("column \"{}\" is GENERATED ALWAYS, and takes only DEFAULT", column.name))
+            .with_hint("An INSERT may say OVERRIDING SYSTEM VALUE."))
     }
 
     fn index_of(&self, name: &str) -> Result<usize> {
@@ -81,8 +93,15 @@ impl Binder<'_> {
                 relation = Relation { name: alias.clone(), schema: None, ..relation };
             }
             let columns = scan.columns.clone();
-            let mut change =
-                Change { verb: Verb::Insert, table, columns, row_key: None, values: Vec::new(), conflict: None };
+            let mut change = Change {
+                verb: Verb::Insert,
+                table,
+                columns,
+                row_key: None,
+                values: Vec::new(),
+                conflict: None,
+                is_overriding: false,
+            };
             let (plan, scope) = binder.action(&write.action, scan, relation, &mut change)?;
             let returning = |binder: &mut Self| binder.plainly("RETURNING", |binder| binder.targets(&write.returning));
             let (outputs, _) = binder.within(scope, returning)?;
@@ -98,8 +117,10 @@ impl Binder<'_> {
         change: &mut Change,
     ) -> Result<(Plan, Scope)> {
         match action {
-            Action::Insert { columns, rows, conflict } => {
+            Action::Insert { columns, is_overriding, rows, conflict } => {
+                change.is_overriding = *is_overriding;
                 let plan = self.inserted(change, columns, rows.as_deref())?;
+                change.is_overriding = false;
                 change.conflict = conflict.as_ref().map(|it| self.conflict(change, it, &relation)).transpose()?;
                 Ok((plan, relation.into()))
             }
@@ -140,20 +161,28 @@ impl Binder<'_> {
     }
 
     pub fn default_of(&mut self, name: &str, to: (Type, i32), default: Option<&str>) -> Result<Expr> {
-        fn has_subquery(expr: &Expr) -> bool {
-            matches!(expr.op, Op::Subquery(..) | Op::Parameter(_)) || expr.args.iter().any(has_subquery)
+        fn reads_outside(expr: &Expr) -> bool {
+            matches!(expr.op, Op::Subquery(..) | Op::Parameter(_)) || expr.args.iter().any(reads_outside)
         }
         let Some(default) = default else { return Ok(Expr::constant(to.0, Value::Null)) };
         let term = parse_expression(default, self.depth_left)?;
         let expr = self.plainly("DEFAULT expressions", |binder| binder.term(&term))?;
-        if has_subquery(&expr) { refuse("subqueries and parameters in DEFAULT") } else { self.assigned(name, to, expr) }
+        if reads_outside(&expr) {
+            refuse("subqueries and parameters in DEFAULT")
+        } else {
+            self.assigned(name, to, expr)
+        }
     }
 
     fn value_for(&mut self, change: &Change, index: usize, term: &Term) -> Result<Expr> {
         let (defined, column) = (&change.table.columns[index], change.columns[index]);
         if matches!(term, Term::Default) {
-            return self.default_of(&defined.name, (column.ty, column.modifier), defined.default.as_deref());
+            return match Sequence::of(&change.table, index) {
+                Some(sequence) => Ok(Expr::new(Op::Next(sequence), column.ty, [])),
+                None => self.default_of(&defined.name, (column.ty, column.modifier), defined.default.as_deref()),
+            };
         }
+        change.check_takes_value(index)?;
         let expr = self.plainly("the values of a row", |binder| binder.term(term))?;
         self.assigned(&defined.name, (column.ty, column.modifier), expr)
     }
@@ -184,7 +213,12 @@ impl Binder<'_> {
                 check_width(rows[0].len())?;
                 self.listed_rows(change, &indexes[..rows[0].len()], rows)?
             }
-            Some((query, _)) => self.query(query).and_then(|bound| check_width(bound.outputs.len()).map(|()| bound))?,
+            Some((query, _)) => {
+                let bound = self.query(query)?;
+                check_width(bound.outputs.len())?;
+                indexes[..bound.outputs.len()].iter().try_for_each(|index| change.check_takes_value(*index))?;
+                bound
+            }
         };
         for (index, column) in change.columns.clone().into_iter().enumerate() {
             let given = indexes.iter().position(|it| *it == index).and_then(|place| outputs.get(place));

@@ -5,10 +5,11 @@ mod standard;
 mod system;
 
 use super::errors::fail;
+use super::sequence::Numbering;
 use super::syntax::words::quoted;
 use super::syntax::{Name, parse_name, parse_type};
 use super::types::{FOREIGN, OID, REGCLASS, REGNAMESPACE, REGPROC, REGROLE, REGTYPE, Type, modifier, text_form};
-use crate::console::database::Table;
+use crate::console::database::{Table, TableColumn};
 use crate::console::engine::{Context, View};
 use crate::console::error::{Result, SqlError};
 use std::collections::BTreeMap;
@@ -39,13 +40,24 @@ pub struct Attribute {
     pub is_key: bool,
     pub not_null: bool,
     pub default: Option<String>,
+    /// Of an identity column.
+    identity: Option<Numbering>,
     /// What the source calls a type that it has defined.
     foreign: Option<String>,
 }
 
 impl Attribute {
     fn plain(name: &str, ty: Type, modifier: i32) -> Self {
-        Self { name: name.to_owned(), ty, modifier, is_key: false, not_null: false, default: None, foreign: None }
+        Self {
+            name: name.to_owned(),
+            ty,
+            modifier,
+            is_key: false,
+            not_null: false,
+            default: None,
+            identity: None,
+            foreign: None,
+        }
     }
 }
 
@@ -67,18 +79,20 @@ impl Origin {
     }
 
     pub fn attributes(&self) -> Vec<Attribute> {
-        let of_table = |column: &crate::console::database::TableColumn| {
+        let of_table = |table: &Table, column: &TableColumn| {
+            let identity = Numbering::of(table, column).filter(|numbering| *numbering != Numbering::Serial);
             let (ty, modifier) = modifier::of_column(&column.type_name);
             Attribute {
                 is_key: column.key,
                 not_null: column.not_null || column.key,
-                default: column.default.clone(),
+                default: column.default.clone().filter(|_| identity.is_none()),
+                identity,
                 foreign: (ty == FOREIGN).then(|| column.type_name.clone()),
                 ..Attribute::plain(&column.name, ty, modifier)
             }
         };
         match self {
-            Self::Table(table) => table.columns.iter().map(of_table).collect(),
+            Self::Table(table) => table.columns.iter().map(|column| of_table(table, column)).collect(),
             Self::View(view) => {
                 view.fields().iter().map(|it| Attribute::plain(&it.name, Type(it.type_oid), it.type_modifier)).collect()
             }

@@ -1,6 +1,7 @@
 //! The rows of `pg_catalog`.
 
 use super::{Attribute, Catalog, FOREIGN_OID, Origin, PROCEDURES, Relation};
+use crate::console::sql::sequence::Numbering;
 use crate::console::sql::types::{NAME, NUMERIC, Type};
 
 /// Values in their text forms, by the names of their columns.
@@ -69,6 +70,7 @@ pub(super) fn attributes(catalog: &Catalog) -> Vec<Row> {
             attlen: it.ty.bytes(), attbyval: (1..=8).contains(&it.ty.bytes()), attstorage: storage(it.ty),
             attndims: u8::from(it.ty.element().is_some()), attcollation: collation(it.ty),
             attnotnull: it.not_null && !is_index, atthasdef: it.default.is_some() && !is_index,
+            attidentity: it.identity.filter(|_| !is_index).map_or("", |it| if it == Numbering::Always { "a" } else { "d" }),
         ]
     };
     let mut rows = Vec::new();

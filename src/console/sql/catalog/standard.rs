@@ -2,6 +2,7 @@
 
 use super::rows::{Row, row};
 use super::{Attribute, Catalog, Origin, PG_CATALOG, Relation};
+use crate::console::sql::sequence::Numbering;
 use crate::console::sql::types::modifier::precision_and_scale;
 use crate::console::sql::types::{
     BPCHAR, DATE, FLOAT4, FLOAT8, INT2, INT4, INT8, INTERVAL, NUMERIC, TEXT, TIME, TIMESTAMP, TIMESTAMPTZ, VARCHAR,
@@ -55,6 +56,8 @@ pub(super) fn columns(catalog: &Catalog) -> Vec<Row> {
             is_updatable: takes_writes(relation),
         ];
         row.extend(column.default.iter().flat_map(|default| row![column_default: default]).chain(sizes(column)));
+        let generation = column.identity.map(|it| if it == Numbering::Always { "ALWAYS" } else { "BY DEFAULT" });
+        row.extend(generation.into_iter().flat_map(|it| row![is_identity: "YES", identity_generation: it]));
         about(catalog, relation, row)
     };
     columns.map(describe).collect()

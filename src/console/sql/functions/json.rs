@@ -103,7 +103,7 @@ fn each(call: &Call<'_>) -> Result<Rows> {
 }
 
 fn convert(call: &Call<'_>) -> Result<Value> {
-    parse(call.ty, &json::of(call.type_of(0), &call[0], call.session.zone)?)
+    parse(call.ty, &json::of(call.type_of(0), &call[0], call.caller.zone)?)
 }
 
 fn object(call: &Call<'_>) -> Result<Value> {
@@ -112,9 +112,9 @@ fn object(call: &Call<'_>) -> Result<Value> {
         let Some((ty, value)) = arguments.next().filter(|_| !name.is_null()) else {
             return fail("22023", "the arguments must be pairs of a key that is not NULL and a value");
         };
-        let name = json::of(name_type, name, call.session.zone)?;
+        let name = json::of(name_type, name, call.caller.zone)?;
         let name = if name.starts_with('"') { name } else { json::string(&name) };
-        members.push(format!("{name} : {}", json::of(ty, value, call.session.zone)?));
+        members.push(format!("{name} : {}", json::of(ty, value, call.caller.zone)?));
     }
     parse(call.ty, &format!("{{{}}}", members.join(", ")))
 }

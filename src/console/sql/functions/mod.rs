@@ -7,12 +7,14 @@ mod formatting;
 mod json;
 mod patterns;
 mod resolve;
+mod sequences;
 mod strings;
 mod system;
 mod time;
 
 use super::catalog::Catalog;
 use super::expr::Expr;
+use super::sequence::Sequences;
 use super::types::zone::Zone;
 use super::types::{Type, Value};
 use super::worker::Worker;
@@ -20,22 +22,34 @@ use crate::console::engine::Context;
 use crate::console::error::Result;
 pub use aggregates::{Fold, Rank};
 pub use resolve::{is_known, resolve};
+use std::sync::atomic::AtomicI64;
 use std::sync::{Arc, OnceLock};
 
 /// What functions know of the statement that calls them.
-pub struct Session {
+pub struct Caller {
     pub context: Arc<dyn Context>,
     pub worker: Arc<Worker>,
     pub zone: Zone,
     began_micros: u64,
+    sequences: Arc<Sequences>,
+    numbers_taken: AtomicI64,
     catalog: OnceLock<Catalog>,
     patterns: patterns::Compiled,
 }
 
-impl Session {
-    pub fn new(context: Arc<dyn Context>, worker: Arc<Worker>) -> Self {
+impl Caller {
+    pub fn new(context: Arc<dyn Context>, worker: Arc<Worker>, sequences: Arc<Sequences>) -> Self {
         let (zone, began_micros) = (Zone::of(&*context), crate::console::now_micros());
-        Self { context, worker, zone, began_micros, catalog: OnceLock::new(), patterns: patterns::Compiled::default() }
+        Self {
+            context,
+            worker,
+            zone,
+            began_micros,
+            sequences,
+            numbers_taken: 0.into(),
+            catalog: OnceLock::new(),
+            patterns: patterns::Compiled::default(),
+        }
     }
 
     pub fn catalog(&self) -> &Catalog {
@@ -49,7 +63,7 @@ pub struct Call<'a> {
     pub args: &'a [Expr],
     /// Of the result.
     pub ty: Type,
-    pub session: &'a Session,
+    pub caller: &'a Caller,
 }
 
 impl std::ops::Index<usize> for Call<'_> {
@@ -68,7 +82,7 @@ impl Call<'_> {
 
     /// The zone that an argument is looked at in.
     fn zone_of(&self, index: usize) -> Zone {
-        self.session.zone.for_type(self.type_of(index))
+        self.caller.zone.for_type(self.type_of(index))
     }
 
     fn typed(&self) -> impl Iterator<Item = (Type, &Value)> {
@@ -97,13 +111,14 @@ pub enum Body {
 /// Names, signatures and the body. A signature is `int4,text>bool`; `any...` repeats, `name:type,…` are columns of a result.
 type Entry = (&'static str, &'static str, Body);
 
-const ENTRIES: [&[Entry]; 9] = [
+const ENTRIES: [&[Entry]; 10] = [
     aggregates::ENTRIES,
     arithmetic::ENTRIES,
     arrays::ENTRIES,
     formatting::ENTRIES,
     json::ENTRIES,
     patterns::ENTRIES,
+    sequences::ENTRIES,
     strings::ENTRIES,
     system::ENTRIES,
     time::ENTRIES,

@@ -59,7 +59,7 @@ fn like(call: &Call<'_>, text: &str, pattern: &str) -> Result<bool> {
             (text, pattern) = start.clone();
         }
         if step % 0x10000 == 0 {
-            call.session.worker.tick()?;
+            call.caller.worker.tick()?;
         }
     }
     Ok(false)
@@ -80,7 +80,7 @@ fn with_escape(call: &Call<'_>) -> Result<Value> {
 }
 
 fn compiled(call: &Call<'_>, ignores_case: bool) -> Result<Arc<Regex>> {
-    let (key, mut known) = ((call[1].text().to_owned(), ignores_case), call.session.patterns.0.lock());
+    let (key, mut known) = ((call[1].text().to_owned(), ignores_case), call.caller.patterns.0.lock());
     if let Some(regex) = known.get(&key) {
         return Ok(regex.clone());
     }

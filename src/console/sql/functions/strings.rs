@@ -78,7 +78,7 @@ pub(super) fn joined<'a>(
     values: impl Iterator<Item = (Type, &'a Value)>,
     separator: &str,
 ) -> Result<Value> {
-    let parts = values.filter(|(_, value)| !value.is_null()).map(|(ty, value)| call.session.zone.print(ty, value));
+    let parts = values.filter(|(_, value)| !value.is_null()).map(|(ty, value)| call.caller.zone.print(ty, value));
     let parts = parts.collect::<Result<Vec<_>>>()?;
     check_size(parts.iter().map(|part| part.len() + separator.len()).sum())?;
     ok(parts.join(separator))
@@ -183,11 +183,11 @@ fn format(call: &Call<'_>) -> Result<Value> {
         }
         out += &match (kind, arguments.next()) {
             (_, None) => return fail("22023", "too few arguments for format()"),
-            (Some('s'), Some((ty, value))) => call.session.zone.print(ty, value)?.into_owned(),
+            (Some('s'), Some((ty, value))) => call.caller.zone.print(ty, value)?.into_owned(),
             (Some('I'), Some((_, Value::Null))) => return fail("22004", "NULL cannot be formatted as an identifier"),
-            (Some('I'), Some((ty, value))) => quoted(&call.session.zone.print(ty, value)?),
+            (Some('I'), Some((ty, value))) => quoted(&call.caller.zone.print(ty, value)?),
             (Some('L'), Some((_, Value::Null))) => "NULL".to_owned(),
-            (Some('L'), Some((ty, value))) => literal(&call.session.zone.print(ty, value)?),
+            (Some('L'), Some((ty, value))) => literal(&call.caller.zone.print(ty, value)?),
             _ => return refuse("specifiers in format() but %s, %I and %L"),
         };
         check_size(out.len())?;

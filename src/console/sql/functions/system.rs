@@ -24,12 +24,12 @@ const SIZES: &str = "pg_relation_size pg_table_size pg_indexes_size pg_total_rel
 
 pub(super) const ENTRIES: &[Entry] = &[
     ("version", ">text", Strict(version)),
-    ("current_user current_role session_user user", ">name", Strict(|call| ok(call.session.context.user()))),
-    ("pg_get_userbyid", "oid>name", Strict(|call| ok(call.session.context.user()))),
-    ("current_database current_catalog", ">name", Strict(|call| ok(call.session.context.database_name()))),
-    ("current_schema", ">name", Strict(|call| ok(call.session.catalog().path().get(1).cloned()))),
+    ("current_user current_role session_user user", ">name", Strict(|call| ok(call.caller.context.user()))),
+    ("pg_get_userbyid", "oid>name", Strict(|call| ok(call.caller.context.user()))),
+    ("current_database current_catalog", ">name", Strict(|call| ok(call.caller.context.database_name()))),
+    ("current_schema", ">name", Strict(|call| ok(call.caller.catalog().path().get(1).cloned()))),
     ("current_schemas", "bool>_name", Strict(schemas)),
-    ("pg_backend_pid", ">int4", Strict(|call| ok(i64::from(call.session.context.backend_pid())))),
+    ("pg_backend_pid", ">int4", Strict(|call| ok(i64::from(call.caller.context.backend_pid())))),
     ("current_setting", "text>text text,bool>text", Strict(setting)),
     ("set_config", "text,text,bool>text", Volatile(set)),
     ("pg_is_in_recovery", ">bool", Strict(is_standby)),
@@ -39,9 +39,9 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("pg_is_other_temp_schema pg_relation_is_publishable", "oid>bool", Strict(|_| ok(false))),
     ("pg_typeof", "any>regtype", Lenient(|call| ok(i64::from(call.type_of(0).for_clients())))),
     ("format_type", "oid,int4>text", Lenient(format_type)),
-    ("to_regclass", "text>regclass", Strict(|call| ok(call.session.catalog().number(REGCLASS, call[0].text()).ok()))),
-    ("to_regtype", "text>regtype", Strict(|call| ok(call.session.catalog().number(REGTYPE, call[0].text()).ok()))),
-    ("pg_table_is_visible", "oid>bool", Strict(|call| ok(call.session.catalog().is_visible(call[0].int())))),
+    ("to_regclass", "text>regclass", Strict(|call| ok(call.caller.catalog().number(REGCLASS, call[0].text()).ok()))),
+    ("to_regtype", "text>regtype", Strict(|call| ok(call.caller.catalog().number(REGTYPE, call[0].text()).ok()))),
+    ("pg_table_is_visible", "oid>bool", Strict(|call| ok(call.caller.catalog().is_visible(call[0].int())))),
     (VISIBLE, "oid>bool", Strict(|_| ok(true))),
     ("pg_get_expr", "pg_node_tree,oid>text pg_node_tree,oid,bool>text", Strict(|call| ok(call[0].clone()))),
     ("pg_get_indexdef", "oid>text oid,int4,bool>text", Strict(index_definition)),
@@ -49,7 +49,6 @@ pub(super) const ENTRIES: &[Entry] = &[
     (DEFINITIONS, "oid>text oid,bool>text", Strict(nothing)),
     ("obj_description shobj_description", "oid>text oid,name>text", Strict(nothing)),
     ("col_description", "oid,int4>text", Strict(nothing)),
-    ("pg_get_serial_sequence", "text,text>text", Strict(nothing)),
     ("pg_tablespace_location", "oid>text", Strict(|_| ok(""))),
     (SIZES, "regclass>int8", Strict(nothing)),
     ("pg_database_size", "name>int8 oid>int8", Strict(nothing)),
@@ -79,22 +78,22 @@ fn nothing(_: &Call<'_>) -> Result<Value> {
 }
 
 fn version(call: &Call<'_>) -> Result<Value> {
-    let setting = call.session.context.setting("server_version").unwrap_or_default();
+    let setting = call.caller.context.setting("server_version").unwrap_or_default();
     let number = setting.split(' ').next().unwrap_or_default();
     ok(format!("PostgreSQL {number} (untorn {})", env!("CARGO_PKG_VERSION")))
 }
 
 fn schemas(call: &Call<'_>) -> Result<Value> {
-    let path = call.session.catalog().path().into_iter().skip(usize::from(!call[0].is_true()));
+    let path = call.caller.catalog().path().into_iter().skip(usize::from(!call[0].is_true()));
     ok(Array::of(NAME, path.map(Value::from).collect()))
 }
 
 fn is_standby(call: &Call<'_>) -> Result<Value> {
-    ok(call.session.context.setting("in_hot_standby").as_deref() == Some("on"))
+    ok(call.caller.context.setting("in_hot_standby").as_deref() == Some("on"))
 }
 
 fn setting(call: &Call<'_>) -> Result<Value> {
-    match call.session.context.setting(call[0].text()) {
+    match call.caller.context.setting(call[0].text()) {
         // SQLAlchemy compares each table's with it.
         None if call[0].text() == "default_table_access_method" => ok("heap"),
         None if !call[1].is_true() => {
@@ -105,13 +104,13 @@ fn setting(call: &Call<'_>) -> Result<Value> {
 }
 
 fn set(call: &Call<'_>) -> Result<Value> {
-    call.session.context.set(call[0].text(), call[1].text(), call[2].is_true())?;
+    call.caller.context.set(call[0].text(), call[1].text(), call[2].is_true())?;
     setting(call)
 }
 
 fn format_type(call: &Call<'_>) -> Result<Value> {
     let modifier = if call[1].is_null() { -1 } else { call[1].int() as i32 };
-    ok((!call[0].is_null()).then(|| call.session.catalog().type_name(call[0].int(), modifier)))
+    ok((!call[0].is_null()).then(|| call.caller.catalog().type_name(call[0].int(), modifier)))
 }
 
 fn key_names(table: &Relation) -> Vec<String> {
@@ -119,7 +118,7 @@ fn key_names(table: &Relation) -> Vec<String> {
 }
 
 fn index_definition(call: &Call<'_>) -> Result<Value> {
-    let catalog = call.session.catalog();
+    let catalog = call.caller.catalog();
     let Some(table) = catalog.keyed().find(|table| table.index_oid() == call[0].int()) else { return nothing(call) };
     ok(match usize::try_from(call[1].int() - 1) {
         Ok(index) => key_names(table).get(index).cloned().unwrap_or_default(),
@@ -129,7 +128,7 @@ fn index_definition(call: &Call<'_>) -> Result<Value> {
 }
 
 fn constraint_definition(call: &Call<'_>) -> Result<Value> {
-    let table = call.session.catalog().keyed().find(|table| table.constraint_oid() == call[0].int());
+    let table = call.caller.catalog().keyed().find(|table| table.constraint_oid() == call[0].int());
     ok(table.map(|table| format!("PRIMARY KEY ({})", key_names(table).join(", "))))
 }
 
@@ -146,12 +145,12 @@ fn pretty_size(call: &Call<'_>) -> Result<Value> {
 
 /// Only tables of one's own take writes.
 fn may(call: &Call<'_>, table_at: usize) -> Result<Value> {
-    let catalog = call.session.catalog();
+    let catalog = call.caller.catalog();
     let oid =
         if let Value::Text(name) = &call[table_at] { catalog.number(REGCLASS, name)? } else { call[table_at].int() };
     let reads = call[call.values.len() - 1].text().to_ascii_lowercase().contains("select");
     ok(catalog.relation(oid).map(|relation| match &relation.origin {
-        Origin::Table(table) => call.session.context.may_read().is_ok() && (reads || table.is_local),
+        Origin::Table(table) => call.caller.context.may_read().is_ok() && (reads || table.is_local),
         _ => reads,
     }))
 }

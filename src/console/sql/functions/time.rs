@@ -43,7 +43,7 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("localtimestamp", ">timestamp", Strict(|call| ok(local_now(call)))),
     ("current_date", ">date", Strict(|call| ok(local_now(call).div_euclid(DAY)))),
     ("localtime", ">time", Strict(|call| ok(local_now(call).rem_euclid(DAY)))),
-    ("statement_timestamp", ">timestamptz", Strict(|call| ok(since_2000(call.session.began_micros)))),
+    ("statement_timestamp", ">timestamptz", Strict(|call| ok(since_2000(call.caller.began_micros)))),
     ("clock_timestamp", ">timestamptz", Volatile(|_| ok(since_2000(crate::console::now_micros())))),
     ("extract", EXTRACTED, Strict(extract)),
     ("date_part", PARTS, Strict(|call| cast(&extract(call)?, NUMERIC, FLOAT8, Zone::default()))),
@@ -65,11 +65,11 @@ fn since_2000(micros: u64) -> i64 {
 }
 
 fn now(call: &Call<'_>) -> i64 {
-    since_2000(call.session.context.began_micros())
+    since_2000(call.caller.context.began_micros())
 }
 
 fn local_now(call: &Call<'_>) -> i64 {
-    call.session.zone.local(now(call))
+    call.caller.zone.local(now(call))
 }
 
 fn days_later(date: i64, days: i64) -> Result<Value> {

@@ -60,7 +60,7 @@ impl<'a> Row<'a> {
     }
 
     pub fn zone(&self) -> Zone {
-        self.env.execution.session.zone
+        self.env.execution.caller.zone
     }
 
     pub fn meets(&self, conditions: &[Expr]) -> Result<bool> {
@@ -99,6 +99,7 @@ impl<'a> Row<'a> {
             Op::Constant(value) => Ok(value.clone()),
             Op::Parameter(index) => Ok(self.env.execution.parameters.get(*index).cloned().unwrap_or_default()),
             Op::Call(overload) => self.call(overload, args, expr.ty),
+            Op::Next(sequence) => self.env.execution.caller.next_number(sequence),
             Op::Cast { is_explicit } => {
                 modifier::apply(expr.ty, expr.modifier, self.cast(&args[0], expr.ty)?, *is_explicit)
             }
@@ -145,20 +146,20 @@ impl<'a> Row<'a> {
         match overload.body {
             Body::Strict(_) if values.iter().any(Value::is_null) => Ok(Value::Null),
             Body::Strict(run) | Body::Lenient(run) | Body::Volatile(run) => {
-                run(&Call { values: &values, args, ty, session: &self.env.execution.session })
+                run(&Call { values: &values, args, ty, caller: &self.env.execution.caller })
             }
             _ => Err(internal(format_args!("{} is no plain function", overload.name))),
         }
     }
 
     fn cast(&self, expr: &Expr, to: Type) -> Result<Value> {
-        let session = &self.env.execution.session;
+        let caller = &self.env.execution.caller;
         match self.value(expr)? {
             Value::Int(oid) if expr.ty.is_reference() && to.is_string() => {
-                Ok(session.catalog().name(expr.ty, oid).into())
+                Ok(caller.catalog().name(expr.ty, oid).into())
             }
-            Value::Text(name) if to.is_reference() => session.catalog().number(to, &name).map(Value::Int),
-            value => cast(&value, expr.ty, to, session.zone),
+            Value::Text(name) if to.is_reference() => caller.catalog().number(to, &name).map(Value::Int),
+            value => cast(&value, expr.ty, to, caller.zone),
         }
     }
 

@@ -44,7 +44,7 @@ fn start(env: &Env, row: Row<'_>, call: &SetCall) -> Result<Rows> {
     };
     match row.values(&call.args)? {
         values if values.iter().any(Value::is_null) => Ok(Box::new(std::iter::empty())),
-        values => run(&Call { values: &values, args: &call.args, ty, session: &env.execution.session }),
+        values => run(&Call { values: &values, args: &call.args, ty, caller: &env.execution.caller }),
     }
 }
 

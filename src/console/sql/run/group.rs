@@ -40,7 +40,7 @@ pub fn group(
         Groups { env: env.clone(), aggregates: aggregates.to_vec(), states: Vec::new(), budget: env.budget() };
     let firsts = if keys.is_empty() { groups.read_as_one(input)? } else { groups.read(input, keys, needed)? };
     let columns: Vec<_> = aggregates.iter().map(|(column, _)| *column).collect();
-    let (mut done, zone) = (0, env.execution.session.zone);
+    let (mut done, zone) = (0, env.execution.caller.zone);
     Ok(Box::new(firsts.map(move |chunk| {
         let (chunk, start) = (chunk?, done);
         done += chunk.rows;

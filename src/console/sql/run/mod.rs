@@ -17,7 +17,7 @@ mod write;
 
 use super::errors::fail;
 use super::expr::{Column, Expr};
-use super::functions::Session;
+use super::functions::Caller;
 use super::plan::{Node, Plan};
 use super::types::Value;
 use crate::console::database::Transaction;
@@ -35,7 +35,7 @@ pub type Chunks = Box<dyn Iterator<Item = Result<Chunk>> + Send>;
 
 /// One run of a statement.
 pub struct Execution {
-    pub session: Session,
+    pub caller: Caller,
     pub parameters: Vec<Value>,
     /// Set before the first table is read.
     pub transaction: OnceLock<Arc<dyn Transaction>>,
@@ -54,14 +54,14 @@ pub struct Env {
 }
 
 impl Env {
-    pub fn new(session: Session, parameters: Vec<Value>, memory: Arc<Memory>) -> Self {
+    pub fn new(caller: Caller, parameters: Vec<Value>, memory: Arc<Memory>) -> Self {
         let execution =
-            Execution { session, parameters, transaction: OnceLock::new(), memory, kept: Default::default() };
+            Execution { caller, parameters, transaction: OnceLock::new(), memory, kept: Default::default() };
         Self { execution: Arc::new(execution), outer: Arc::new([]), work: Arc::new([]) }
     }
 
     fn tick(&self) -> Result {
-        self.execution.session.worker.tick()
+        self.execution.caller.worker.tick()
     }
 
     fn budget(&self) -> Budget {

@@ -104,7 +104,7 @@ impl Env {
         let (env, mut batches) =
             (self.clone(), operator.execute(0, task.clone()).map_err(|error| self.unwrapped(error))?);
         Ok(Box::new(std::iter::from_fn(move || {
-            let batch = env.execution.session.worker.wait(batches.next()).transpose()?;
+            let batch = env.execution.caller.worker.wait(batches.next()).transpose()?;
             Some(
                 batch
                     .and_then(|batch| batch.map_err(|error| env.unwrapped(error)))

@@ -61,19 +61,18 @@ fn picked(rows: &[Values], wanted: &[usize]) -> Page {
 pub fn scan(env: &Env, scan: &Scan, needed: &[Column]) -> Result<Chunks> {
     let (wanted, columns): (Vec<_>, Vec<_>) =
         scan.columns.iter().enumerate().filter(|(_, it)| needed.contains(it)).unzip();
-    let (session, row_key, env) = (&env.execution.session, scan.row_key, env.clone());
+    let (caller, row_key, env) = (&env.execution.caller, scan.row_key, env.clone());
     let page = match (&scan.origin, &scan.key) {
         (Origin::Table(table), None) => return whole_table(env, table, &wanted, columns, row_key),
         (Origin::Table(table), Some(key)) => {
             let values = key.iter().map(|value| env.value(value)).collect::<Result<Vec<_>>>()?;
             let Some(key) = key_of(table, &scan.columns, &values) else { return Ok(Box::new(std::iter::empty())) };
-            let (keys, rows): (_, Vec<_>) =
-                session.worker.ask(env.transaction()?.get(table, &key))?.into_iter().unzip();
+            let (keys, rows): (_, Vec<_>) = caller.worker.ask(env.transaction()?.get(table, &key))?.into_iter().unzip();
             Page { keys, ..picked(&rows, &wanted) }
         }
-        (Origin::View(view), _) => picked(&session.worker.ask(view.rows())?, &wanted),
+        (Origin::View(view), _) => picked(&caller.worker.ask(view.rows())?, &wanted),
         (Origin::System(system), _) => {
-            let rows = system.read(session.catalog(), &wanted);
+            let rows = system.read(caller.catalog(), &wanted);
             page_of(
                 rows.iter().map(|row| row.iter().map(|it| it.as_deref().map(str::as_bytes)).collect()),
                 wanted.len(),
@@ -84,7 +83,7 @@ pub fn scan(env: &Env, scan: &Scan, needed: &[Column]) -> Result<Chunks> {
 }
 
 fn whole_table(env: Env, table: &Table, wanted: &[usize], columns: Vec<Column>, key: Option<Column>) -> Result<Chunks> {
-    let worker = env.execution.session.worker.clone();
+    let worker = env.execution.caller.worker.clone();
     let mut pages = worker.ask(async { env.transaction()?.scan(table, wanted, key.is_some()) })?;
     Ok(Box::new(std::iter::from_fn(move || {
         let page = worker.ask(async { pages.next().await.transpose() }).transpose()?;

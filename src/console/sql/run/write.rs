@@ -30,7 +30,7 @@ struct Writer<'a> {
 
 /// Answers the tag, and the rows of `RETURNING`.
 pub fn write(env: &Env, plan: &Arc<Plan>, change: &Change, returning: &[Expr]) -> Result<(String, Vec<Values>)> {
-    let (worker, transaction) = (&env.execution.session.worker, env.transaction()?);
+    let (worker, transaction) = (&env.execution.caller.worker, env.transaction()?);
     if !change.table.is_local {
         // The database says why not, also where no row matches.
         worker.ask(transaction.write(&change.table, Vec::new()))?;
@@ -101,7 +101,7 @@ impl Writer<'_> {
                 (true, false) => return fail("21000", "ON CONFLICT DO UPDATE command cannot affect row a second time"),
                 (false, _) => {}
             }
-            if let Some(old) = self.env.execution.session.worker.ask(self.env.transaction()?.get(table, &text))? {
+            if let Some(old) = self.env.execution.caller.worker.ask(self.env.transaction()?.get(table, &text))? {
                 let made = self.resolve(row, conflict, old, values)?;
                 return if made.is_some() { self.touch(key).map(|_| made) } else { Ok(None) };
             }

@@ -9,6 +9,7 @@ mod query;
 mod statement;
 pub mod words;
 
+use super::sequence::Numbering;
 pub use parser::{parse_expression, parse_name, parse_statement, parse_type};
 use std::sync::Arc;
 
@@ -225,6 +226,8 @@ pub enum Action {
     /// Without rows: `DEFAULT VALUES`.
     Insert {
         columns: Vec<String>,
+        /// Columns that are `GENERATED ALWAYS` take values, too.
+        is_overriding: bool,
         rows: Option<Box<Query>>,
         conflict: Option<Conflict>,
     },
@@ -259,4 +262,5 @@ pub struct ColumnDefinition {
     pub not_null: bool,
     /// As it was written.
     pub default: Option<String>,
+    pub numbering: Option<Numbering>,
 }

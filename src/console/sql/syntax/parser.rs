@@ -7,8 +7,11 @@ use crate::console::error::{Result, SqlError};
 use crate::console::sql::errors::{excerpt, refuse, too_complex};
 use crate::console::statement::lexer::{Class, syntax_error};
 
-pub fn parse_statement(text: &str, depth_max: usize) -> Result<Parsed> {
-    Parser::whole(text, depth_max, Parser::statement)
+/// With whether `EXPLAIN` stands before it.
+pub fn parse_statement(text: &str, depth_max: usize) -> Result<(Parsed, bool)> {
+    Parser::whole(text, depth_max, |parser| {
+        parser.explain().and_then(|is_explained| Ok((parser.statement()?, is_explained)))
+    })
 }
 
 pub fn parse_expression(text: &str, depth_max: usize) -> Result<Term> {

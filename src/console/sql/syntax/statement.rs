@@ -6,11 +6,25 @@ use super::words::COMMANDS;
 use super::{Action, ColumnDefinition, Common, Conflict, Definition, Parsed, Term, Write};
 use crate::console::error::Result;
 use crate::console::sql::errors::{fail, refuse};
+use crate::console::sql::sequence::Numbering;
 use std::sync::Arc;
 
 const CONSTRAINTS: [&str; 5] = ["unique", "check", "foreign key", "references", "exclude using"];
+const SERIALS: [([&str; 2], &str); 3] =
+    [(["smallserial", "serial2"], "int2"), (["serial", "serial4"], "int4"), (["bigserial", "serial8"], "int8")];
 
 impl Parser<'_> {
+    pub fn explain(&mut self) -> Result<bool> {
+        if !self.eat("explain") {
+            return Ok(false);
+        }
+        let has_list = self.sees("(") && !matches!(self.peek(1), "select" | "with" | "table" | "values" | "(");
+        if has_list || self.sees("verbose") || COMMANDS.contains(&self.peek(0)) {
+            return refuse("EXPLAIN with options, or of anything but queries and writes");
+        }
+        Ok(true)
+    }
+
     pub fn statement(&mut self) -> Result<Parsed> {
         if self.eat("create table") {
             return self.create().map(Parsed::Definition);
@@ -47,6 +61,7 @@ impl Parser<'_> {
         let action = match verb.as_str() {
             "insert" => self.insert()?,
             "truncate" if self.sees(",") => return refuse("TRUNCATE of several tables"),
+            "truncate" if self.sees("restart identity") => return refuse("RESTART IDENTITY; call setval"),
             "truncate" => Action::Truncate,
             _ => Action::Change {
                 assignments: if verb == "update" { self.assignments()? } else { Vec::new() },
@@ -60,8 +75,10 @@ impl Parser<'_> {
     fn insert(&mut self) -> Result<Action> {
         let is_query = matches!(self.peek(1), "select" | "with" | "table" | "(") || self.sees("( values (");
         let columns = if is_query { Vec::new() } else { self.column_names()? };
+        self.refuse_any(&["overriding user value"])?;
+        let is_overriding = self.eat("overriding system value");
         let rows = if self.eat("default values") { None } else { Some(Box::new(self.query()?)) };
-        Ok(Action::Insert { columns, rows, conflict: self.after("on conflict", Self::conflict)? })
+        Ok(Action::Insert { columns, is_overriding, rows, conflict: self.after("on conflict", Self::conflict)? })
     }
 
     fn conflict(&mut self) -> Result<Conflict> {
@@ -125,14 +142,24 @@ impl Parser<'_> {
     }
 
     fn column(&mut self, keys: &mut Vec<Vec<String>>) -> Result<ColumnDefinition> {
-        let (name, type_name) = (self.identifier()?, self.type_name()?);
-        let mut column = ColumnDefinition { name, type_name, not_null: false, default: None };
+        let (name, mut type_name) = (self.identifier()?, self.type_name()?);
+        let serial = SERIALS.iter().find(|(names, _)| names.contains(&type_name.name.as_str()));
+        serial.iter().for_each(|(_, integer)| type_name.name = (*integer).to_owned());
+        let numbering = serial.map(|_| Numbering::Serial);
+        let mut column = ColumnDefinition { name, type_name, not_null: false, default: None, numbering };
         loop {
             self.after("constraint", Self::identifier)?;
             self.refuse_any(&CONSTRAINTS)?;
-            self.refuse_any(&["generated", "collate", "deferrable"])?;
+            self.refuse_any(&["collate", "deferrable"])?;
+            if (self.sees("generated") || self.sees("default"))
+                && (column.default.is_some() || column.numbering.is_some())
+            {
+                return Err(self.error(format!("multiple default values specified for column \"{}\"", column.name)));
+            }
             if self.eat("primary key") {
                 keys.push(vec![column.name.clone()]);
+            } else if self.eat("generated") {
+                column.numbering = Some(self.identity()?);
             } else if self.eat("not null") {
                 column.not_null = true;
             } else if self.eat("default") {
@@ -143,5 +170,17 @@ impl Parser<'_> {
                 return Ok(column);
             }
         }
+    }
+
+    fn identity(&mut self) -> Result<Numbering> {
+        let numbering = if self.eat("always") {
+            Numbering::Always
+        } else {
+            self.expect("by default").map(|()| Numbering::ByDefault)?
+        };
+        if self.sees("as (") || self.sees("as identity (") {
+            return refuse("computed columns, and options of an identity column");
+        }
+        self.expect("as identity").map(|()| numbering)
     }
 }

@@ -102,7 +102,9 @@ impl LocalCollection {
     pub(crate) fn retention(&self, reader: Option<(&str, HybridTime)>) -> (LocalRetention, Option<String>) {
         let LocalHorizon { pinned, aged, max_versions, .. } = self.horizon;
         let reader = reader.map(|(name, time)| (time, format!("{name}, which reads the change stream")));
-        let copy = self.copies.keys().next().map(|time| (*time, format!("a copy of the rows at {time}")));
+        let copy = self.copies.keys().next().map(|time| {
+            (*time, format!("a subscriber's or next replica's copy at {time}, until a minute after its last page"))
+        });
         let other = reader.into_iter().chain(copy).min().filter(|(time, _)| *time < pinned);
         let (pinned, who) = other.map_or((pinned, None), |(time, who)| (time, Some(who)));
         (LocalRetention { pinned, aged, max_versions: max_versions as usize }, who)

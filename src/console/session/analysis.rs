@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use std::sync::Arc;
 
-pub(super) struct Plan {
+pub(super) struct Analysis {
     pub statement: Statement,
     pub kind: Kind,
     pub parameters: Vec<u32>,
@@ -27,10 +27,10 @@ pub(super) enum Subject {
     Prepared(Arc<dyn Prepared>),
     Table(Arc<Table>),
     /// The statement within it.
-    Inner(Arc<Plan>),
+    Inner(Arc<Analysis>),
 }
 
-impl Plan {
+impl Analysis {
     fn of(statement: Statement, kind: Kind) -> Self {
         Self { statement, kind, parameters: Vec::new(), fields: None, subject: Subject::Nothing }
     }
@@ -62,12 +62,12 @@ impl Session {
     }
 
     /// Asks the machine first: after a failure or a recorded statement, its refusal says more than a table that is missing.
-    pub(super) async fn plan(
+    pub(super) async fn analyse(
         &mut self,
         statement: Statement,
         declared: &[u32],
         client: &mut dyn Client,
-    ) -> Result<Arc<Plan>> {
+    ) -> Result<Arc<Analysis>> {
         self.may_prepare(&statement, client)?;
         self.look_up(statement, declared).await
     }
@@ -80,9 +80,9 @@ impl Session {
         self.apply(Event::Prepare { is_query }, client).map(drop)
     }
 
-    fn look_up<'a>(&'a mut self, statement: Statement, declared: &'a [u32]) -> BoxFuture<'a, Result<Arc<Plan>>> {
+    fn look_up<'a>(&'a mut self, statement: Statement, declared: &'a [u32]) -> BoxFuture<'a, Result<Arc<Analysis>>> {
         Box::pin(async move {
-            let plan = match &statement {
+            let analysis = match &statement {
                 Statement::Query(query) => {
                     let prepared = self.prepare(query, declared).await?;
                     of_the_engine(statement, prepared)
@@ -93,15 +93,15 @@ impl Session {
                 }
                 Statement::CopyFrom(asked) => {
                     let inner = self.look_up(Statement::Query(asked.columns.clone()), &[]).await?;
-                    Plan { subject: Subject::Inner(inner), ..Plan::of(statement, Kind::Write) }
+                    Analysis { subject: Subject::Inner(inner), ..Analysis::of(statement, Kind::Write) }
                 }
                 Statement::Prepare { inner, types, .. } => {
                     let inner = self.look_up((**inner).clone(), &oids(types)?).await?;
-                    Plan { subject: Subject::Inner(inner), ..Plan::of(statement, Kind::Handle) }
+                    Analysis { subject: Subject::Inner(inner), ..Analysis::of(statement, Kind::Handle) }
                 }
                 _ => self.own(statement)?,
             };
-            Ok(Arc::new(plan.declaring(declared)))
+            Ok(Arc::new(analysis.declaring(declared)))
         })
     }
 
@@ -112,44 +112,44 @@ impl Session {
         self.watch.over(prepared).await.map_err(|error| query.place(error))
     }
 
-    fn own(&self, statement: Statement) -> Result<Plan> {
+    fn own(&self, statement: Statement) -> Result<Analysis> {
         let text = |name: &str| field(name, &Type::TEXT);
-        let plan = |kind| Plan::of(statement.clone(), kind);
+        let analysis = |kind| Analysis::of(statement.clone(), kind);
         Ok(match &statement {
             Statement::Unsupported(error) => return Err(error.clone()),
-            Statement::Set { .. } | Statement::ResetAll => plan(Kind::Setting),
-            Statement::Show(None) => plan(Kind::Setting).answering([text("name"), text("setting")]),
+            Statement::Set { .. } | Statement::ResetAll => analysis(Kind::Setting),
+            Statement::Show(None) => analysis(Kind::Setting).answering([text("name"), text("setting")]),
             Statement::Show(Some(name)) => {
                 let (name, _) = self.shared.lock_settings().find(name).ok_or_else(|| settings::unknown(name))?;
-                plan(Kind::Setting).answering([text(&name)])
+                analysis(Kind::Setting).answering([text(&name)])
             }
-            Statement::ShowView(name) => plan(Kind::Constant).answering(self.shared.console.view(name)?.fields()),
-            Statement::ExplainTransaction(_) => plan(Kind::Constant).answering(views::transactions::fields()),
-            Statement::DiscardAll => plan(Kind::Alone),
-            Statement::Command(_) => plan(Kind::Single),
+            Statement::ShowView(name) => analysis(Kind::Constant).answering(self.shared.console.view(name)?.fields()),
+            Statement::ExplainTransaction(_) => analysis(Kind::Constant).answering(views::transactions::fields()),
+            Statement::DiscardAll => analysis(Kind::Alone),
+            Statement::Command(_) => analysis(Kind::Single),
             Statement::Subscribe(asked) => {
                 let table = subscribe::table(&*self.shared, &asked.table)?;
                 let fields = subscribe::fields(&table, asked);
-                Plan { subject: Subject::Table(table), ..plan(Kind::Subscribe) }.answering(fields)
+                Analysis { subject: Subject::Table(table), ..analysis(Kind::Subscribe) }.answering(fields)
             }
             Statement::Execute { name, .. } => {
                 let inner = self.statement(name)?;
-                Plan { fields: inner.fields.clone(), subject: Subject::Inner(inner), ..plan(Kind::Handle) }
+                Analysis { fields: inner.fields.clone(), subject: Subject::Inner(inner), ..analysis(Kind::Handle) }
             }
-            _ => plan(Kind::Handle),
+            _ => analysis(Kind::Handle),
         })
     }
 
     /// The columns that a statement would answer now.
-    pub(super) fn fields(&self, plan: &Plan) -> Option<Arc<[Field]>> {
-        match &plan.statement {
-            Statement::Fetch(fetch) if !fetch.is_move => self.portals.get(&fetch.cursor)?.plan.fields.clone(),
-            _ => plan.fields.clone(),
+    pub(super) fn fields(&self, analysis: &Analysis) -> Option<Arc<[Field]>> {
+        match &analysis.statement {
+            Statement::Fetch(fetch) if !fetch.is_move => self.portals.get(&fetch.cursor)?.analysis.fields.clone(),
+            _ => analysis.fields.clone(),
         }
     }
 }
 
-fn of_the_engine(statement: Statement, prepared: Arc<dyn Prepared>) -> Plan {
+fn of_the_engine(statement: Statement, prepared: Arc<dyn Prepared>) -> Analysis {
     let description = prepared.description().clone();
     let kind = match description.access {
         Access::Constant => Kind::Constant,
@@ -158,16 +158,16 @@ fn of_the_engine(statement: Statement, prepared: Arc<dyn Prepared>) -> Plan {
         Access::Single(_) => Kind::Single,
     };
     let fields = description.fields.map(Into::into);
-    Plan { statement, kind, parameters: description.parameters, fields, subject: Subject::Prepared(prepared) }
+    Analysis { statement, kind, parameters: description.parameters, fields, subject: Subject::Prepared(prepared) }
 }
 
 /// `DECLARE` or `COPY`, which do to their transaction what their query does.
-fn around(statement: Statement, inner: Arc<Plan>) -> Result<Plan> {
+fn around(statement: Statement, inner: Arc<Analysis>) -> Result<Analysis> {
     if inner.fields.is_none() {
         return Err(SqlError::new("0A000", "DECLARE and COPY need a statement that returns rows"));
     }
     let (kind, parameters) = (inner.kind, inner.parameters.clone());
-    Ok(Plan { statement, kind, parameters, fields: None, subject: Subject::Inner(inner) })
+    Ok(Analysis { statement, kind, parameters, fields: None, subject: Subject::Inner(inner) })
 }
 
 fn oids(names: &[String]) -> Result<Vec<u32>> {

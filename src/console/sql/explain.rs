@@ -1,0 +1,90 @@
+//! `EXPLAIN`: a plan's operators, and how each table is read. Nothing is estimated.
+
+use super::compiled::Compiled;
+use super::expr::{Expr, Op};
+use super::plan::{Node, Plan};
+use super::syntax::JoinKind;
+use super::types::TEXT;
+use crate::console::engine::{Access, Answer, Context, Description, Field, Prepared};
+use crate::console::error::Result;
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::StreamExt;
+use std::sync::Arc;
+
+pub struct Explanation {
+    description: Description,
+    lines: Vec<String>,
+}
+
+impl Explanation {
+    pub fn of(compiled: &Compiled) -> Self {
+        let field = Field { name: "QUERY PLAN".into(), type_oid: TEXT.0, type_modifier: -1 };
+        let parameters = compiled.description.parameters.clone();
+        let description = Description { access: Access::Constant, parameters, fields: Some(vec![field]) };
+        let mut explanation = Self { description, lines: Vec::new() };
+        if let Some(change) = &compiled.change {
+            explanation.add_line(0, &format!("{:?} on {}.{}", change.verb, change.table.schema, change.table.name));
+        }
+        explanation.add_plan(explanation.lines.len(), &compiled.plan);
+        explanation
+    }
+
+    fn add_line(&mut self, depth: usize, text: &str) {
+        let arrow = depth.checked_sub(1).map(|above| format!("{}  ->  ", "      ".repeat(above)));
+        self.lines.push(arrow.unwrap_or_default() + text);
+    }
+
+    fn add_plan(&mut self, depth: usize, plan: &Plan) {
+        self.add_line(depth, &operator(&plan.node));
+        plan.inputs.iter().for_each(|input| self.add_plan(depth + 1, input));
+        plan.node.exprs().into_iter().for_each(|expr| self.add_subqueries(depth + 1, expr));
+    }
+
+    fn add_subqueries(&mut self, depth: usize, expr: &Expr) {
+        if let Op::Subquery(_, subquery) = &expr.op {
+            self.add_line(depth, if subquery.free.is_empty() { "Subquery, once" } else { "Subquery, for each row" });
+            self.add_plan(depth + 1, &subquery.plan);
+        }
+        expr.args.iter().for_each(|arg| self.add_subqueries(depth, arg));
+    }
+}
+
+fn operator(node: &Node) -> String {
+    let word = match node {
+        Node::Scan(scan) => {
+            let how = if scan.key.is_some() { "Key Lookup" } else { "Seq Scan" };
+            return format!("{how} on {}.{}", scan.origin.schema(), scan.origin.name());
+        }
+        Node::Join(join) => {
+            let how = if join.keys.is_empty() { "Nested Loop" } else { "Hash" };
+            let kind = if join.kind == JoinKind::Inner { String::new() } else { format!(" {:?}", join.kind) };
+            return format!("{how}{kind} Join");
+        }
+        Node::Values(..) => "Values",
+        Node::Filter(_) => "Filter",
+        Node::Map(_) => "Project",
+        Node::Expand(..) => "Function Scan",
+        Node::Group(..) => "Aggregate",
+        Node::Window(_) => "Window",
+        Node::Sort(_) => "Sort",
+        Node::Limit(_) => "Limit",
+        Node::Union => "Append",
+        Node::Recursive { .. } => "Recursive Union",
+        Node::Work(..) => "WorkTable Scan",
+        Node::Index(_) => "Materialize",
+    };
+    word.to_owned()
+}
+
+#[async_trait]
+impl Prepared for Explanation {
+    fn description(&self) -> &Description {
+        &self.description
+    }
+
+    async fn execute(&self, _: &[Option<Bytes>], _: &Arc<dyn Context>) -> Result<Answer> {
+        let rows = self.lines.iter().map(|line| vec![Some(line.clone().into())]).collect();
+        Ok(Answer { rows: futures::stream::iter([Ok(rows)]).boxed(), tag: Some("EXPLAIN".into()), notices: Vec::new() })
+    }
+}
