@@ -858,6 +858,9 @@ async fn one_that_wakes_up_does_not_drop_the_slot_that_its_successor_made() {
     }
     assert_eq!(start().await, made);
     frozen.slot_holders().await.unwrap();
-    frozen.create_slot().await.unwrap();
+    while let Err(error) = frozen.create_slot().await {
+        assert!(error.to_string().contains("another process is making slot"), "{error}");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
     assert_ne!(start().await, made);
 }
