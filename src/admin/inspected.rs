@@ -298,7 +298,7 @@ impl Inspect for Inspected {
         }
         let point = reader.point(at).map_err(unread)?;
         let schema = reader.table(table).ok_or_else(|| unknown(&self.inspector, &reader, table))?;
-        self.inspector.check_readable(&schema.name, point).await.map_err(unread)?;
+        let point = self.inspector.readable_point(&schema.name, point, at == ScanAt::Safe).await.map_err(unread)?;
         Ok(rows(reader, schema, point))
     }
 

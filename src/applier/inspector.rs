@@ -77,12 +77,13 @@ impl Inspector {
         }
     }
 
-    /// See [`LeaderHandle::check_readable`].
+    /// See [`LeaderHandle::readable_point`].
     ///
     /// # Errors
     /// See [`NotReady`].
-    pub async fn check_readable(&self, table: &str, at: ReadPoint) -> Result<(), NotReady> {
-        self.local_leader.as_ref().ok_or(NotReady::Start)?.leader.check_readable(table, at).await
+    pub async fn readable_point(&self, table: &str, at: ReadPoint, may_wait: bool) -> Result<ReadPoint, NotReady> {
+        let view = self.local_leader.as_ref().ok_or(NotReady::Start)?;
+        view.leader.readable_point(&view.reader, table, at, may_wait).await
     }
 
     /// The epoch of this process' ownership of the log; `None` where another process leads.

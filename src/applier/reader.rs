@@ -5,8 +5,8 @@ use super::leader::{LeaderError, LeaderHandle};
 use super::read_state::{ReadState, SchemaVersions};
 use super::tablets::{Tablet, Tablets};
 use crate::coordinator::{Absence, ReadPoint, TabletMap};
-use crate::limits::{PAGE_BYTES, READ_PATIENCE_MS};
-use crate::record::{HybridTime, Key, TableId, TableSchema, means_table};
+use crate::limits::{PAGE_BYTES, READ_PATIENCE_MS, SHOWN_COPY_PATIENCE};
+use crate::record::{HybridTime, Key, LogPosition, TableId, TableSchema, means_table};
 use crate::router::Router;
 use crate::tablet::{ReadPage, ReadRequest, TabletError, TabletSnapshot, VersionedRow};
 use std::sync::Arc;
@@ -97,6 +97,32 @@ impl LeaderHandle {
             )))
         });
         missed.await?.map_or(Ok(()), Err)
+    }
+
+    /// `at`, if the table is whole there. Safe time is a moment behind a copy that has just been shown: who `may_wait` gets the first
+    /// safe point that has the copy.
+    ///
+    /// # Errors
+    /// See [`NotReady`].
+    pub async fn readable_point(
+        &self,
+        reader: &Reader,
+        table: &str,
+        mut at: ReadPoint,
+        may_wait: bool,
+    ) -> Result<ReadPoint, NotReady> {
+        let begun = Instant::now();
+        while let Err(refusal) = self.check_readable(table, at).await {
+            // Even the latest point that readers know may be behind the log.
+            let at_the_end = ReadPoint { position: LogPosition(u64::MAX), ..reader.latest()? };
+            let is_patient = may_wait && refusal.passes() && begun.elapsed() < SHOWN_COPY_PATIENCE;
+            if !is_patient || self.check_readable(table, at_the_end).await.is_err() {
+                return Err(refusal);
+            }
+            tokio::time::sleep(ASKED_AGAIN_AFTER).await;
+            at = reader.safe()?;
+        }
+        Ok(at)
     }
 }
 

@@ -85,7 +85,7 @@ impl Feed {
         whole_deletes: bool,
     ) -> Result<Self, LocalError> {
         if let AnyTable::Replicated(_) = table {
-            reach.leader.check_readable(table.name(), reach.reader.safe()?).await?;
+            reach.leader.readable_point(&reach.reader, table.name(), reach.reader.safe()?, true).await?;
         }
         let reader = format!("{PASSING_READER}{}", reach.book.ledger().time(reach.book.now()));
         let (mut tablets, mut told) = (Vec::new(), HybridTime::MIN);

@@ -4,9 +4,8 @@ use super::reach::{Reach, patiently, tablet_error};
 use super::scan::{PageOf, RowScan};
 use super::table::AnyTable;
 use super::transaction::LocalTransaction;
-use crate::applier::reader::ASKED_AGAIN_AFTER;
 use crate::coordinator::ReadPoint;
-use crate::limits::{LOCAL_KEYS_AT_ONCE, READ_PATIENCE_MS, SCAN_PAGE_BYTES, SHOWN_COPY_PATIENCE};
+use crate::limits::{LOCAL_KEYS_AT_ONCE, READ_PATIENCE_MS, SCAN_PAGE_BYTES};
 use crate::local::{LocalError, Lookup, Reason};
 use crate::planted::{Bug, planted};
 use crate::record::{Key, LogPosition, PackedRow, PackedRows, TableId};
@@ -17,7 +16,6 @@ use futures::FutureExt;
 use futures::future::{try_join, try_join_all};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
 
 impl LocalTransaction {
     /// The packed row of a key: see [`AnyTable::values`].
@@ -172,17 +170,10 @@ impl LocalTransaction {
         Ok(at)
     }
 
-    /// The point of the transaction's begin. Where a copy has been shown just now, safe time is a moment behind, and is waited for.
+    /// The point of the transaction's begin, or a moment later: see [`crate::applier::leader::LeaderHandle::readable_point`].
     async fn first_point(&self, table: &AnyTable) -> Result<ReadPoint, LocalError> {
-        let (Reach { leader, reader, .. }, mut at, begun) = (&*self.reach, self.replicated.clone()?, Instant::now());
-        while let Err(refusal) = leader.check_readable(table.name(), at).await {
-            let is_patient = self.is_at_safe && refusal.passes() && begun.elapsed() < SHOWN_COPY_PATIENCE;
-            if !is_patient || leader.check_readable(table.name(), reader.latest()?).await.is_err() {
-                return Err(refusal.into());
-            }
-            sleep(ASKED_AGAIN_AFTER).await;
-            at = reader.safe()?;
-        }
+        let Reach { leader, reader, .. } = &*self.reach;
+        let at = leader.readable_point(reader, table.name(), self.replicated.clone()?, self.is_at_safe).await?;
         self.progress.lock().readable.push(table.id());
         Ok(at)
     }
