@@ -29,6 +29,12 @@ pub fn checked_timestamp(days: i64, micros: i64) -> Option<i64> {
     moment.filter(|moment| (DATES.start * DAY..TIMESTAMP_DAYS_END * DAY).contains(moment))
 }
 
+/// Of microseconds east of Greenwich.
+#[must_use]
+pub fn checked_offset(east: i64) -> Option<i64> {
+    Some(east).filter(|east| east.abs() < 16 * HOUR)
+}
+
 /// The year 0 is 1 BC.
 #[must_use]
 pub fn days(year: i64, month: i64, day: i64) -> i64 {
@@ -217,9 +223,10 @@ impl Reader<'_> {
     fn offset(&mut self) -> Option<i64> {
         let sign = if self.eat("+") || !self.eat("-") { 1 } else { -1 };
         let hours = self.number(if self.digits() == 3 { 1 } else { 2 })?;
-        self.eat(":");
-        let (minutes, seconds) = (self.number(2).unwrap_or(0), self.after(":").unwrap_or(0));
-        (hours < 16 && minutes < 60 && seconds < 60)
-            .then_some(sign * (hours * HOUR + minutes * MINUTE + seconds * SECOND))
+        let has_colons = self.eat(":");
+        let minutes = self.number(2).unwrap_or(0);
+        let seconds = if has_colons { self.after(":").unwrap_or(0) } else { 0 };
+        checked_offset(sign * (hours * HOUR + minutes * MINUTE + seconds * SECOND))
+            .filter(|_| minutes < 60 && seconds < 60)
     }
 }

@@ -13,7 +13,7 @@ pub fn date_to_text(bytes: &[u8]) -> Option<String> {
     Some(calendar::print_date(match i32::from_be_bytes(bytes.try_into().ok()?) {
         i32::MAX => i64::MAX,
         i32::MIN => i64::MIN,
-        days => days.into(),
+        days => calendar::checked_date(days.into())?,
     }))
 }
 
@@ -33,7 +33,8 @@ pub fn timetz_to_binary(text: &str) -> Option<Vec<u8>> {
 
 pub fn timetz_to_text(bytes: &[u8]) -> Option<String> {
     let (time, west) = bytes.split_last_chunk()?;
-    Some(time_to_text(time)? + &calendar::print_offset(-i64::from(i32::from_be_bytes(*west)) * SECOND))
+    let east = calendar::checked_offset(-i64::from(i32::from_be_bytes(*west)) * SECOND)?;
+    Some(time_to_text(time)? + &calendar::print_offset(east))
 }
 
 /// With or without a zone.
@@ -42,7 +43,9 @@ pub fn stamp_to_binary(text: &str) -> Option<Vec<u8>> {
 }
 
 pub fn stamp_to_text(bytes: &[u8], east: Option<i64>) -> Option<String> {
-    Some(calendar::print_timestamp(i64::from_be_bytes(bytes.try_into().ok()?), east))
+    let moment = i64::from_be_bytes(bytes.try_into().ok()?);
+    let is_valid = is_infinite(moment) || calendar::checked_timestamp(0, moment).is_some();
+    is_valid.then(|| calendar::print_timestamp(moment, east))
 }
 
 /// A `timestamptz` as clocks of this zone show it.

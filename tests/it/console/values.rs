@@ -1,7 +1,7 @@
 //! Binary forms and time zones, beside a PostgreSQL server's.
 
 use crate::support::postgres::{Postgres, execute};
-use tokio_postgres::types::{FromSql, Type};
+use tokio_postgres::types::{FromSql, IsNull, ToSql, Type, to_sql_checked};
 use untorn::console::values::{Formats, Presenter, Style, Zone, binary, types};
 
 const VALUES: &[(&str, &[&str])] = &[
@@ -80,5 +80,38 @@ async fn values_are_written_and_read_as_postgresql_does() {
             Presenter::new(&[types::field("a", of)], &Formats::default(), style).unwrap().present(&mut row).unwrap();
             assert_eq!(row, [Some(execute(&client, &styled).await.remove(0).into())], "{styled}");
         }
+    }
+}
+
+/// Bytes that are sent as they are.
+#[derive(Debug)]
+struct Sent<'a>(&'a [u8]);
+
+impl ToSql for Sent<'_> {
+    fn to_sql(&self, _: &Type, out: &mut bytes::BytesMut) -> Result<IsNull, Box<dyn std::error::Error + Sync + Send>> {
+        out.extend_from_slice(self.0);
+        Ok(IsNull::No)
+    }
+
+    fn accepts(_: &Type) -> bool {
+        true
+    }
+
+    to_sql_checked!();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn binary_times_have_the_bounds_of_postgresql() {
+    let server = Postgres::start().await;
+    let client = server.connect().await;
+    let zoned = |west: i32| (Type::TIMETZ, [&[0; 8][..], &west.to_be_bytes()].concat());
+    let date = |days: i32| (Type::DATE, days.to_be_bytes().to_vec());
+    let stamp = |micros: i64| (Type::TIMESTAMP, micros.to_be_bytes().to_vec());
+    let zones = [57_599, 57_600, -57_599, -57_600, 4_478_040, i32::MIN].map(zoned);
+    let dates = [-2_451_546, -2_451_545, 2_145_031_948, 2_145_031_949].map(date);
+    let (first, end) = (-211_813_488_000_000_000, 9_223_371_331_200_000_000);
+    for (of, bytes) in zones.into_iter().chain(dates).chain([first - 1, first, end - 1, end].map(stamp)) {
+        let read = client.query_one(&format!("SELECT $1::{}::text", of.name()), &[&Sent(&bytes)]).await;
+        assert_eq!(binary::to_text(&of, &bytes).ok(), read.ok().map(|row| row.get(0)), "{of} {bytes:?}");
     }
 }
