@@ -83,6 +83,8 @@ pub const SQL_TOKENS_MAX: usize = 500_000;
 pub const SQL_NODES_MAX: usize = 1_000_000;
 /// Levels of a statement: parentheses, operators in a row, joins, `UNION`s. Everything that walks it is recursive.
 pub const SQL_DEPTH_MAX: usize = 500;
+/// Lines of an `EXPLAIN`; the rest is left out.
+pub const SQL_EXPLAINED_LINES: usize = 1_000;
 /// Numbers of a sequence that one commit reserves, at least: a restart leaves them out.
 pub const SQL_SEQUENCE_RESERVED: i64 = 32;
 /// Bytes of stack of a statement's thread: several times what [`SQL_DEPTH_MAX`] takes in a debug build. Only what is used is memory.
@@ -587,7 +589,7 @@ pub const LOCAL_IDS_AHEAD: Duration = Duration::from_secs(3);
 pub const LOCAL_KEYS_AT_ONCE: usize = 4_096;
 /// Bytes of a page of an ordered scan. Each tablet has one in work and one on its way, and they should stay in the processor's cache.
 pub const SCAN_PAGE_BYTES: usize = 128 << 10;
-/// How long a transaction's first read waits for safe time to reach a copy that has been shown.
+/// How long a read waits for safe time to reach a copy that has been shown.
 pub const SHOWN_COPY_PATIENCE: Duration = Duration::from_secs(5);
 /// Tablets of one storage that are scanned side by side.
 pub const SCAN_THREADS: usize = 4;

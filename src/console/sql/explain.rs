@@ -7,9 +7,11 @@ use super::syntax::JoinKind;
 use super::types::TEXT;
 use crate::console::engine::{Access, Answer, Context, Description, Field, Prepared};
 use crate::console::error::Result;
+use crate::limits::SQL_EXPLAINED_LINES;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::StreamExt;
+use std::cmp::Ordering;
 use std::sync::Arc;
 
 pub struct Explanation {
@@ -31,6 +33,11 @@ impl Explanation {
     }
 
     fn add_line(&mut self, depth: usize, text: &str) {
+        let text = match self.lines.len().cmp(&SQL_EXPLAINED_LINES) {
+            Ordering::Less => text,
+            Ordering::Equal => "…",
+            Ordering::Greater => return,
+        };
         let arrow = depth.checked_sub(1).map(|above| format!("{}  ->  ", "      ".repeat(above)));
         self.lines.push(arrow.unwrap_or_default() + text);
     }
