@@ -34,6 +34,8 @@ pub struct Resume {
     pub open_branches: Vec<OpenBranch>,
     /// The highest position that a replica tablet holds; above `after` where a report was cut off.
     pub stored: OpId,
+    /// The highest position of its server that the log relies on. A server that takes over must have come as far.
+    pub relied_on: OpId,
     /// The streams that records may name.
     pub streams: Vec<String>,
     pub terms: Terms,

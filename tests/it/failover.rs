@@ -214,3 +214,21 @@ async fn a_slot_without_its_snapshot_stops_the_stream_before_anything_is_lost() 
         until_replicated(&daemon, 5).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_that_is_ahead_of_the_standby_stops_the_stream() {
+    let (mut primary, mut standby, daemon) = pair().await;
+    primary.execute("CHECKPOINT").await;
+    primary.signal_walsender("shard_a", "STOP").await;
+    tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+    until_received(&primary, &standby).await;
+    standby.stop();
+    primary.execute("INSERT INTO t VALUES (2)").await;
+    assert!(daemon.ask(&["recopy", "--table", "public.t"]).status.success());
+    daemon.until("the row is copied", || daemon.log().contains("rows=2").then_some(())).await;
+    primary.kill();
+    standby.take_over_slot(&primary, "shard_a");
+    promote(&mut standby).await;
+    let cause = until_stopped(&daemon).await;
+    assert!(cause.contains("had not received everything"), "{cause}");
+}

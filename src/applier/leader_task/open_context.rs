@@ -36,6 +36,7 @@ impl OpenContext {
                 stream: opening.stream,
                 identity: opening.identity,
                 after: opening.checkpoint,
+                relied_on: opening.relied_on,
                 open_branches: open_branches.collect(),
                 terms: opening.terms,
                 ..Resume::default()

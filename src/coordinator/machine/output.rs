@@ -56,6 +56,8 @@ pub struct StreamOpening {
     pub puller: Epoch,
     /// Resume strictly after this position.
     pub checkpoint: OpId,
+    /// See [`crate::coordinator::State::relied_on`].
+    pub relied_on: OpId,
     /// What the log says was stored at each tablet.
     pub stored: Vec<(ReplicaTabletId, OpId)>,
     /// Branches that were reported and have not ended.

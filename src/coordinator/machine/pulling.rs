@@ -108,6 +108,7 @@ impl Coordinator {
             stream,
             puller,
             checkpoint: record.checkpoint,
+            relied_on: state.relied_on(record),
             stored: record.stored.clone(),
             open_branches,
             slot: record.slot,

@@ -1,7 +1,7 @@
 //! Start fences: `discovery` has the argument.
 
 use super::{Joining, Start, State, StreamRecord};
-use crate::coordinator::log::Fence;
+use crate::coordinator::log::{CopyState, Fence};
 use crate::planted::{Bug, planted};
 use crate::record::{OpId, SourceTabletId, SourceTransactionId};
 use serde::{Deserialize, Serialize};
@@ -110,6 +110,18 @@ impl State {
             Some(Joining::Fenced(fence)) => Some(fence),
             _ => None,
         }))
+    }
+
+    /// The highest position of a stream's server that something here relies on: its head, a copy's snapshot, an open fence. A server
+    /// that has not come as far gives these positions to other commits. Rounds do not count: they can be withdrawn.
+    #[must_use]
+    pub fn relied_on(&self, record: &StreamRecord) -> OpId {
+        let copies = record.copies.iter().filter_map(|copy| match copy.state {
+            CopyState::Running { snapshot, .. } | CopyState::Done { snapshot, .. } => Some(snapshot),
+            CopyState::Pending => None,
+        });
+        let fences = self.open_fences().map(|open| open.fence.before_of(record.stream));
+        copies.chain(fences).fold(record.head, OpId::max)
     }
 
     /// What a fence of one stream waits for, as far as it is not known to be gone.

@@ -102,6 +102,9 @@ pub struct Resume {
     /// What the log has settled for a CDC service's stream, encoded as a report is; empty where nothing.
     #[prost(bytes = "bytes", tag = "4")]
     pub terms: ::prost::bytes::Bytes,
+    /// The highest position of the stream's server that the log relies on.
+    #[prost(message, optional, tag = "5")]
+    pub relied_on: ::core::option::Option<super::super::cdc::v1::OpId>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OpenBranch {

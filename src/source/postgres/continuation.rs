@@ -37,7 +37,8 @@ impl PostgresSource {
         if kept.system == identity.system {
             let history = failover::history(session, identity.timeline).await.map_err(at)?;
             // A tablet that is ahead of the log would take the new server's writes for repeats.
-            identity.continues(&kept, &history, resume.after.max(resume.stored).term).map_err(stop)?;
+            let taken = resume.after.max(resume.stored).max(resume.relied_on);
+            identity.continues(&kept, &history, taken.term).map_err(stop)?;
             if identity.timeline != kept.timeline && kept.timeline != 0 {
                 tracing::info!(stream = self.target.name(), %identity, before = %kept, "another server took this one's place");
             }

@@ -188,6 +188,7 @@ impl From<StreamOpened> for pb::OpenStreamResponse {
         let resume = pb::Resume {
             identity: resume.identity,
             after: Some(resume.after.into()),
+            relied_on: Some(resume.relied_on.into()),
             open_branches: resume.open_branches.into_iter().map(Into::into).collect(),
             terms: encoded(&resume.terms).unwrap_or_default(),
         };
@@ -224,6 +225,7 @@ impl TryFrom<pb::OpenStreamResponse> for StreamOpened {
             stream,
             identity: resume.identity,
             after: op_id("resume.after", resume.after)?,
+            relied_on: resume.relied_on.map(Into::into).unwrap_or_default(),
             open_branches: resume.open_branches.into_iter().map(OpenBranch::try_from).collect::<Result<_, _>>()?,
             terms: terms_from(&resume.terms)?,
             ..Resume::default()

@@ -73,6 +73,7 @@ fn opened() -> StreamOpened {
             stream: SourceTabletId(3),
             identity: "7340".to_owned(),
             after: OpId::new(4, 0),
+            relied_on: OpId::new(5, 0),
             open_branches: vec![branch],
             ..Resume::default()
         },
