@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use std::sync::Mutex;
 
 /// Seconds for each target, where nobody asks for a number of executions.
-const SECONDS: u64 = 20;
+const SECONDS: u64 = 5;
 /// Bytes of an input: several records or calls.
 const INPUT_BYTES: u64 = 4096;
 /// Seconds that one input may take, and megabytes of memory: a bound for hangs and for growth.

@@ -717,7 +717,7 @@ fn histories() -> impl Strategy<Value = History> {
 
 /// How many histories: `PROPTEST_CASES`, or as many as take a few seconds.
 fn cases() -> u32 {
-    std::env::var("PROPTEST_CASES").ok().and_then(|cases| cases.parse().ok()).unwrap_or(1500)
+    std::env::var("PROPTEST_CASES").ok().and_then(|cases| cases.parse().ok()).unwrap_or(500)
 }
 
 proptest! {

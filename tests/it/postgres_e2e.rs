@@ -103,7 +103,8 @@ async fn move_money(servers: &[String], teller: u64, stop: &AtomicBool, moved: &
                 execute(session, "ROLLBACK").await;
             }
         }
-        sleep(Duration::from_millis(20)).await;
+        // Every audit reads all legs: at one pace, a test that takes long would take ever longer.
+        sleep(Duration::from_millis((20 + number / 10).min(200))).await;
     }
 }
 

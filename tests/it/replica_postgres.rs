@@ -2,7 +2,7 @@
 
 use crate::postgres_e2e::{ACCOUNTS, BALANCE, Tellers, bank};
 use crate::support::daemon::{Daemon, PATIENCE, source_of};
-use crate::support::pace::breathe;
+use crate::support::pace::{ask_later, breathe};
 use crate::support::postgres::{Postgres, execute};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -116,20 +116,20 @@ pub async fn until_equal(daemon: &Daemon, replica: &Postgres, servers: &[Postgre
 pub async fn until_equal_over(daemon: &Daemon, replica: &[&Postgres], servers: &[Postgres], tables: &[&str]) {
     let servers: Vec<&Postgres> = servers.iter().collect();
     for table in tables {
-        let deadline = Instant::now() + PATIENCE;
+        let begun = Instant::now();
         let wanted = digest(&servers, table).await;
         loop {
             let asked = Instant::now();
             if digest(replica, table).await == wanted && rows(replica, table).await == rows(&servers, table).await {
                 break;
             }
-            if Instant::now() > deadline {
+            if begun.elapsed() > PATIENCE {
                 let (held, wanted) = (rows(replica, table).await, rows(&servers, table).await);
                 let differs = held.iter().zip(&wanted).find(|(held, wanted)| held != wanted);
                 let (held, wanted) = (held.len(), wanted.len());
                 panic!("{table}: {held} rows here, {wanted} there, {differs:.200?}\n{}", daemon.log());
             }
-            sleep(asked.elapsed().max(Duration::from_millis(100))).await;
+            ask_later(begun, asked).await;
         }
     }
 }

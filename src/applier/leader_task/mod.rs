@@ -20,7 +20,7 @@ mod wait_meter;
 pub use fold::{LogFold, RecoveryError};
 pub(crate) use log_stall::LogStall;
 pub use recovery::Succession;
-pub(crate) use recovery::recover;
-pub(crate) use seal::Seal;
 pub(crate) use start::LocalLeader;
 pub use start::StartError;
+#[cfg(feature = "surfaces")]
+pub(crate) use {recovery::recover, seal::Seal};

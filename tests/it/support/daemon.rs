@@ -295,19 +295,17 @@ impl Daemon {
 
     /// Waits until there is an answer.
     pub async fn until<T>(&self, what: &str, answer: impl Fn() -> Option<T>) -> T {
-        let deadline = Instant::now() + PATIENCE;
+        let begun = Instant::now();
         loop {
             let asked = Instant::now();
             if let Some(answer) = answer() {
                 return answer;
             }
-            let took = asked.elapsed();
-            if Instant::now() > deadline {
+            if begun.elapsed() > PATIENCE {
                 let status = self.ask(&["status"]);
                 panic!("never: {what}\n{}\n{}", String::from_utf8_lossy(&status.stdout), self.log());
             }
-            // Half of the time at most, so that what it waits for comes about.
-            tokio::time::sleep(took.max(Duration::from_millis(50))).await;
+            super::pace::ask_later(begun, asked).await;
         }
     }
 }
