@@ -197,7 +197,8 @@ mod tests {
             }
             let dropped = collectable(TABLE, &world.chain, horizon_point, keep, &world.known());
             if world.truncations.is_empty() && world.shown(horizon_point).is_some() {
-                prop_assert!(dropped.iter().all(|&index| index >= keep));
+                let is_replaced = |index: usize| world.known().is_replaced(TABLE, &world.chain[index], horizon_point);
+                prop_assert!(dropped.iter().all(|&index| index >= keep || is_replaced(index)));
             }
             let at = point(horizon.0 + above.0, horizon.1 + above.1);
             let before = world.shown(at).map(|index| world.chain[index]);

@@ -88,7 +88,7 @@ async fn values_and_their_order_are_postgresqls() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 2_000, rng_seed: proptest::test_runner::RngSeed::Fixed(38), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 2_000, ..ProptestConfig::default() })]
 
     #[test]
     fn what_is_printed_reads_as_itself(of in 0..TYPES.len(), text in r#"[-+0-9.eE:TZ {}\[\]",\\xaä]{0,12}|[0-9]{4}-[01]?[0-9]-[0-3][0-9]( [0-9:.+-]{0,12})?"#) {

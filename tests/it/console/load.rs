@@ -152,7 +152,7 @@ async fn a_table_is_read_while_it_is_copied_again() {
         let mut after_the_copy = 0;
         while after_the_copy < 10 {
             assert_eq!(count(&session).await, 100);
-            let scan = console.daemon.ask(&["scan", "--table", "t"]);
+            let scan = console.daemon.ask(&["scan", "--table", "public.t"]);
             assert!(scan.status.success(), "{scan:?}");
             after_the_copy += usize::from(console.daemon.log().matches("a table is copied").count() >= copies);
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
