@@ -1,7 +1,7 @@
 # untorn as an image: one static binary in an empty root, run by nobody in particular.
 #
 #   docker build -t untorn .
-#   docker buildx build --platform linux/amd64,linux/arm64 -t REGISTRY/untorn:0.1.0 --push .
+#   docker buildx build --platform linux/amd64,linux/arm64 -t REGISTRY/untorn:0.2.0 --push .
 #   docker run --rm -it untorn demo
 #   docker run -v ./untorn.toml:/etc/untorn/untorn.toml:ro -v untorn:/var/lib/untorn --read-only --cap-drop ALL untorn
 #
@@ -38,7 +38,7 @@ ENV RUSTFLAGS="-C target-feature=+crt-static"
 # The dependencies, in a layer that only a change of theirs makes anew: an empty crate with our manifest.
 COPY Cargo.toml Cargo.lock ./
 RUN mkdir src && \
-    echo 'fn main() {}' >src/main.rs && cp src/main.rs src/lib.rs && \
+    echo 'fn main() {}' >src/main.rs && cp src/main.rs src/lib.rs && cp src/main.rs src/build.rs && \
     cargo build --release --locked --features full --lib --bins && \
     rm -r src
 COPY proto proto
@@ -62,12 +62,12 @@ COPY --from=cyclonedx /usr/local/cargo/bin/cargo-cyclonedx /usr/local/cargo/bin/
 WORKDIR /build
 COPY Cargo.toml Cargo.lock ./
 RUN mkdir src && \
-    echo 'fn main() {}' >src/main.rs && cp src/main.rs src/lib.rs && \
+    echo 'fn main() {}' >src/main.rs && cp src/main.rs src/lib.rs && cp src/main.rs src/build.rs && \
     cargo cyclonedx --features full --format json --spec-version 1.5 --target "$(cat /machine)-unknown-linux-gnu" \
         --override-filename untorn.cdx
 
 FROM scratch
-ARG VERSION=0.1.0
+ARG VERSION=0.2.0
 ARG REVISION=unknown
 LABEL org.opencontainers.image.title="untorn" \
       org.opencontainers.image.description="Replicates several PostgreSQL servers into one consistent replica: whole transactions, or none of them" \

@@ -31,6 +31,7 @@ pub mod mvcc;
 pub mod pg_text;
 pub mod planted;
 pub mod postgres;
+pub mod problem;
 pub mod proto;
 pub mod record;
 pub mod router;

@@ -609,3 +609,12 @@ pub const LOCAL_STORE_PATIENCE: Duration = Duration::from_secs(10);
 pub const HISTORY_KEPT: Duration = Duration::from_secs(600);
 /// The least of them: a reader's safe point must outlive its first page.
 pub const HISTORY_KEPT_MIN: Duration = Duration::from_secs(1);
+
+/// How often the table check looks whether there is something new to check.
+pub const TABLE_CHECK_TICK: Duration = Duration::from_millis(200);
+
+/// A check of the tables that is older than this proves nothing any more.
+pub const TABLE_CHECK_EXPIRES: Duration = Duration::from_secs(30);
+
+/// Problems that `untorn status` prints as text. Its JSON has all.
+pub const PROBLEMS_PRINTED: usize = 20;

@@ -116,6 +116,10 @@ metrics! {
         "Bytes of the memory budget that any stream may still take beyond its own share; at 0 pulling waits.";
     CERTIFICATE_EXPIRY = "untorn_certificate_expiry_timestamp_seconds", Gauge, [CERTIFICATE],
         "When the first certificate of a file expires, as seconds since the Unix epoch.";
+    REPLICATION_STATE = "untorn_replication_state", Gauge, [STATE],
+        "1 for the state that `untorn status` reports, else 0. Only `running` says that every table is right.";
+    TABLES = "untorn_tables", Gauge, [STREAM, STATE], "A source server's tables, by their state.";
+    PROBLEMS = "untorn_problems", Gauge, [KIND], "Problems that `untorn status` reports, by kind.";
     READY = "untorn_ready_info", Gauge, [], "1 when reads at safe time are served, else 0.";
     ROLE_INFO = "untorn_role_info", Gauge, [ROLE], "1 for the role that this process has, else 0.";
     EPOCH = "untorn_owner_epoch", Gauge, [], "The epoch of the transaction log's owner, as far as this process knows.";
@@ -130,6 +134,17 @@ metrics! {
     CONSOLE_ERRORS = "untorn_console_errors_total", Counter, [], "Errors that the console's sessions were told.";
     CONSOLE_REFUSED = "untorn_console_refused_logins_total", Counter, [],
         "Logins at the console with a wrong password, or without a role.";
+}
+
+pub const KIND: &str = "kind";
+
+/// The value of a gauge that cannot be refreshed. [`render`] leaves it out, so that nobody takes an old value for a new one.
+pub const WITHDRAWN: f64 = f64::NAN;
+
+/// The metrics in Prometheus' text format.
+#[must_use]
+pub fn render(handle: &PrometheusHandle) -> String {
+    handle.render().split_inclusive('\n').filter(|line| !line.ends_with(" NaN\n")).collect()
 }
 
 /// Upper bounds, in seconds, of every histogram: from a fast barrier to a stream that was away for minutes.

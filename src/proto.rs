@@ -1,6 +1,7 @@
 //! The messages and services of `proto/`, and the conversions that several rooms share. What stands in `generated` comes from the
 //! protocol files: a test of `tests/it/protocol.rs` compares the two.
 
+pub mod problem;
 pub mod transport;
 pub mod wire;
 

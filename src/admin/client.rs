@@ -81,8 +81,7 @@ impl AdminClient {
     ///
     /// # Errors
     /// [`ClientError::Refused`]: it refuses no such transaction.
-    pub async fn skip(&mut self, transaction: &str) -> Result<proto::SkipResponse, ClientError> {
-        let request = proto::SkipRequest { transaction: transaction.to_owned() };
+    pub async fn skip(&mut self, request: proto::SkipRequest) -> Result<proto::SkipResponse, ClientError> {
         Ok(self.0.skip(request).await.map_err(refused)?.into_inner())
     }
 

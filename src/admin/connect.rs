@@ -11,7 +11,7 @@ use crate::config::{
     DaemonConfig, Fault, Faults, GrpcTabletConfig, LeaderConfig, PostgresReplicaConfig, PostgresSourceConfig,
     PostgresTabletConfig, ReplicaConfig, SourceConfig,
 };
-use crate::coordinator::{Coordinator, Refused, START_OVER};
+use crate::coordinator::{Coordinator, Refused};
 use crate::limits;
 use crate::postgres::{Finding, Target};
 use crate::proto::transaction::GetTransactionRecordRequest;
@@ -73,7 +73,7 @@ pub async fn ask(config: &DaemonConfig, log: Option<&Coordinator>) -> ServerAnsw
             let what = format!(
                 "slot {slot:?} is gone, and the replica shows transactions of {name:?}: what came since is not sent again"
             );
-            answers.faults.push(config.source.key(), what, format!("start over: {START_OVER}"));
+            answers.faults.push(config.source.key(), what, "start over with a new copy, as `untorn status` says");
         }
     }
     if let LeaderConfig::At { urls, tls } = &config.leader {
@@ -83,6 +83,7 @@ pub async fn ask(config: &DaemonConfig, log: Option<&Coordinator>) -> ServerAnsw
         answers.judge_cdc_services(tablets, log).await;
     }
     answers.leaving(config).await;
+    answers.removed(config, log);
     answers
 }
 
@@ -158,6 +159,19 @@ impl ServerAnswers {
         }
     }
 
+    /// The rows of a source server that the log has and this configuration lacks.
+    fn removed(&mut self, config: &DaemonConfig, log: Option<&Coordinator>) {
+        let names = config.source.names();
+        let names: Vec<&str> = names.iter().map(AsRef::as_ref).collect();
+        let log = log.filter(|_| matches!(config.replica, ReplicaConfig::Postgres(_)) && !names.is_empty());
+        for (_, name) in log.iter().flat_map(|log| log.unconfigured(&names)) {
+            let what = format!(
+                "source server {name} is not named any more: its rows stay at the replica only until their table is copied again, which a migration can cause"
+            );
+            self.warnings.push(config.source.key(), what, "save the rows that you need in another table");
+        }
+    }
+
     /// Where the daemon runs that this configuration is to be the next one of, it knows which source tablets leave, and which it could
     /// not go on with. (Where it does not run, or asks who calls, the start says it.)
     async fn leaving(&mut self, config: &DaemonConfig) {
@@ -171,8 +185,11 @@ impl ServerAnswers {
         for warning in status.warnings {
             self.warnings.push("source", format!("the daemon at {url} says: {warning}"), "look at it there");
         }
+        for problem in status.problems.iter().take(limits::PROBLEMS_PRINTED) {
+            self.warnings.push("source", format!("the daemon at {url} says: {}", problem.what()), "see untorn status");
+        }
         for stream in status.streams.iter().filter(|stream| stream.state == StreamCondition::Stopped) {
-            let cause = stream.cause.as_deref().and_then(|cause| cause.lines().next()).unwrap_or("it does not say why");
+            let cause = stream.cause.as_ref().map_or_else(|| "it does not say why".to_owned(), |cause| cause.what());
             self.warnings.push(
                 config.source.key(),
                 format!("the daemon at {url} has stopped {:?}: {cause}", stream.name),
@@ -184,7 +201,8 @@ impl ServerAnswers {
             return;
         }
         let stay = matches!(config.replica, ReplicaConfig::Postgres(_));
-        let rows = if stay { "stay as they are" } else { "are not seen from then on" };
+        let rows =
+            if stay { "stay as they are until their table is copied again" } else { "are not seen from then on" };
         for gone in status.streams.iter().filter(|stream| names.iter().all(|name| *name != stream.name)) {
             self.warnings.push(
                 config.source.key(),

@@ -58,6 +58,7 @@ impl Inspect for Elected {
                 streams: Vec::new(),
                 transactions: TransactionCounts::default(),
                 warnings: Vec::new(),
+                problems: Vec::new(),
                 leadership,
             },
         }
@@ -118,8 +119,9 @@ impl Inspect for Elected {
         self.leading()?.skip(transaction).await
     }
 
-    fn retry(&self) -> Retried {
-        self.leading().map(|applier| applier.retry()).unwrap_or_default()
+    async fn retry(&self) -> Retried {
+        let Ok(applier) = self.leading() else { return Retried::default() };
+        applier.retry().await
     }
 
     async fn recopy(&self, tablet: Option<&str>, table: Option<&str>) -> Result<Vec<(String, String)>, RecopyError> {

@@ -82,7 +82,7 @@ impl fmt::Display for Explanation {
         if self.involved.is_empty() {
             return Ok(());
         }
-        let mut table = TextTable::new(["TABLET", "APPLYING", "RECORDS", "POSITION", "LAG"]);
+        let mut table = TextTable::new(["SERVER", "APPLYING", "RECORDS", "POSITION", "LAG"]);
         for involved in &self.involved {
             let expected = involved.expected.map_or_else(String::new, |expected| format!(" of {expected}"));
             table.row([
@@ -166,7 +166,7 @@ x12 (order-4711) is WAITING_TO_COMMIT for 1.5 s, commit known
 waits for applying · shard-b: shard-b has not said that it carried everything.
 4 transactions wait behind it
 
-TABLET   APPLYING  RECORDS  POSITION  LAG
+SERVER   APPLYING  RECORDS  POSITION  LAG
 shard-a  yes       3 of 3   0/10      0.5 s
 shard-b  no        0        1.2       9.0 s
 ";

@@ -1,12 +1,14 @@
 //! The gauges that show the status model: set when somebody scrapes, from the same answer that `status` prints.
 
-use super::status::{DaemonRole, Status, StreamCondition};
+use super::replication::{Replication, ReplicationState};
+use super::status::{DaemonRole, Status, StreamCondition, TableState};
 use crate::metrics::{
-    BUDGET, BUDGET_FREE, BUDGET_USED, EPOCH, HELD_BY_NOBODY, LEADER_KNOWN, LEADER_SINCE, OLDEST_WAITING,
-    PROVISIONAL_OLDEST, READY, ROLE, ROLE_INFO, SAFE_TIME, SAFE_TIME_HELD, SAFE_TIME_LAG, STANDBYS, STATE, STATUS,
-    STREAM, STREAM_CHECKPOINTED, STREAM_COPY_FAILING, STREAM_DURABLE, STREAM_LAG, STREAM_RECEIVED, STREAM_STATE,
-    TRANSACTIONS,
+    BUDGET, BUDGET_FREE, BUDGET_USED, EPOCH, HELD_BY_NOBODY, KIND, LEADER_KNOWN, LEADER_SINCE, OLDEST_WAITING,
+    PROBLEMS, PROVISIONAL_OLDEST, READY, REPLICATION_STATE, ROLE, ROLE_INFO, SAFE_TIME, SAFE_TIME_HELD, SAFE_TIME_LAG,
+    STANDBYS, STATE, STATUS, STREAM, STREAM_CHECKPOINTED, STREAM_COPY_FAILING, STREAM_DURABLE, STREAM_LAG,
+    STREAM_RECEIVED, STREAM_STATE, TABLES, TRANSACTIONS, WITHDRAWN,
 };
+use crate::problem::Kind;
 use ::metrics::gauge;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -25,12 +27,23 @@ impl Gauges {
 
 /// Sets every gauge that the status model knows.
 pub fn set(status: &Status) {
+    let Replication { state: now, troubles, .. } = Replication::of(status);
+    for state in ReplicationState::ALL {
+        gauge!(REPLICATION_STATE, STATE => state.to_string()).set(one_if(state == now));
+    }
+    for kind in Kind::ALL {
+        gauge!(PROBLEMS, KIND => kind.name())
+            .set(troubles.iter().filter(|trouble| trouble.kind == *kind).count() as f64);
+    }
+    // Only the leader knows the lag.
+    let lag = |seconds: f64| if status.role == DaemonRole::Leader { seconds } else { WITHDRAWN };
     for stream in &status.streams {
+        set_tables(&stream.name, |state| stream.tables.iter().filter(|table| table.state == state).count() as f64);
         let name = || stream.name.clone();
         gauge!(STREAM_RECEIVED, STREAM => name()).set(stream.received.gauge());
         gauge!(STREAM_DURABLE, STREAM => name()).set(stream.durable.gauge());
         gauge!(STREAM_CHECKPOINTED, STREAM => name()).set(stream.checkpointed.gauge());
-        gauge!(STREAM_LAG, STREAM => name()).set(stream.lag_seconds);
+        gauge!(STREAM_LAG, STREAM => name()).set(lag(stream.lag_seconds));
         gauge!(STREAM_COPY_FAILING, STREAM => name()).set(one_if(stream.copy.is_interrupted()));
         set_state(&stream.name, Some(stream.state), status.held_by.as_ref() == Some(&stream.name));
     }
@@ -45,7 +58,7 @@ pub fn set(status: &Status) {
     }
     gauge!(OLDEST_WAITING).set(held.oldest_waiting_seconds);
     gauge!(SAFE_TIME).set(status.safe_time.map_or(0.0, |time| time.micros() as f64 / 1e6));
-    gauge!(SAFE_TIME_LAG).set(status.safe_time_lag_seconds);
+    gauge!(SAFE_TIME_LAG).set(lag(status.safe_time_lag_seconds));
     gauge!(READY).set(one_if(status.ready));
     for (role, label) in [(DaemonRole::Leader, "leader"), (DaemonRole::Standby, "standby")] {
         gauge!(ROLE_INFO, ROLE => label).set(one_if(status.role == role));
@@ -62,15 +75,23 @@ pub fn set(status: &Status) {
 /// A daemon that leads no more must raise no alarm by its applier's last numbers.
 pub fn clear_applier() {
     for name in [BUDGET, BUDGET_FREE, BUDGET_USED, PROVISIONAL_OLDEST] {
-        gauge!(name).set(0.0);
+        gauge!(name).set(WITHDRAWN);
     }
 }
 
 /// A stream that has ended must raise no alarm by its last numbers.
 fn clear(name: &str) {
-    gauge!(STREAM_LAG, STREAM => name.to_owned()).set(0.0);
-    gauge!(STREAM_COPY_FAILING, STREAM => name.to_owned()).set(0.0);
+    for metric in [STREAM_RECEIVED, STREAM_DURABLE, STREAM_CHECKPOINTED, STREAM_LAG, STREAM_COPY_FAILING] {
+        gauge!(metric, STREAM => name.to_owned()).set(WITHDRAWN);
+    }
+    set_tables(name, |_| WITHDRAWN);
     set_state(name, None, false);
+}
+
+fn set_tables(stream: &str, count: impl Fn(TableState) -> f64) {
+    for state in TableState::ALL {
+        gauge!(TABLES, STREAM => stream.to_owned(), STATE => state.to_string()).set(count(state));
+    }
 }
 
 fn set_state(name: &str, now: Option<StreamCondition>, holds: bool) {

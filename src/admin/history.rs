@@ -1,6 +1,6 @@
 //! The last hour of replication, so that a person who looks after an incident sees when it began. Kept in memory, no clock.
 
-use super::replication::{self, LATE_SECONDS};
+use super::replication::LATE_SECONDS;
 use super::status::{DaemonRole, Status, StreamCondition};
 use crate::limits::{HISTORY_EVERY, HISTORY_SAMPLES, HISTORY_TROUBLES_MAX};
 use crate::record::HybridTime;
@@ -92,7 +92,7 @@ impl History {
         // Which streams another process pulls is that one's business.
         for stream in status.streams.iter().filter(|_| status.role == DaemonRole::Leader) {
             if matches!(stream.state, StreamCondition::Stopped | StreamCondition::Waiting) {
-                let (cause, _) = replication::split(stream.cause.as_deref().unwrap_or_default());
+                let cause = stream.cause.as_ref().map(|cause| cause.sentence()).unwrap_or_default();
                 current.push((Some(stream.name.clone()), stream.state.word(), cause));
             }
         }

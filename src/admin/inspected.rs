@@ -1,7 +1,9 @@
 //! The applier as its admin interface shows it: one look at the leader's machine, and what the pullers say.
 
 mod explanation;
+mod remedies;
 mod rows;
+mod tables;
 
 use super::explain::Explanation;
 use super::scan::{Scan, ScanAt, ScanError};
@@ -13,15 +15,18 @@ use super::{Inspect, RecopyError, gauges};
 use crate::applier::leader::StreamState;
 use crate::applier::local::AnyTable;
 use crate::applier::{CopyProgress, Inspector, NotReady, Reader, Retried, Skipped, StreamProgress};
-use crate::coordinator::{self, CommitOrder, Coordinator, CopyState, StreamView, TableCopy};
-use crate::limits::{COUNTED_TRANSACTIONS, SILENT_AFTER, WAITING_LISTED};
+use crate::coordinator::{self, CommitOrder, Coordinator, CopyState, Incidents, StreamView, TableCopy};
+use crate::limits::{COUNTED_TRANSACTIONS, SILENT_AFTER, TABLE_CHECK_EXPIRES, WAITING_LISTED};
 use crate::postgres::timestamp;
+use crate::problem::{Kind, Problem};
 use crate::record::{HybridTime, LogPosition, OpId, SourceTabletId, means_table};
 use async_trait::async_trait;
 use explanation::explained;
 use futures::stream::BoxStream;
+use remedies::Installation;
 use rows::{local_rows, rows};
 use std::collections::{BTreeMap, BTreeSet};
+use tables::Evidence;
 
 /// A running applier, to be asked by people.
 pub struct Inspected {
@@ -39,8 +44,10 @@ struct Seen {
     held_by: Option<SourceTabletId>,
     streams: Vec<StreamView>,
     /// Why a stream must stand still, where it must.
-    stopped: BTreeMap<SourceTabletId, String>,
+    stopped: BTreeMap<SourceTabletId, Problem>,
     given_up: BTreeSet<String>,
+    incidents: Incidents,
+    data_dir: String,
     counts: coordinator::CountsView,
     oldest_invisible: Option<HybridTime>,
 }
@@ -56,6 +63,8 @@ impl Seen {
             held_by: coordinator.held_by(),
             stopped: coordinator.overdue().into_iter().chain(streams.iter().filter_map(must_stop)).collect(),
             given_up: coordinator.state().disputes.given_up().iter().map(ToString::to_string).collect(),
+            incidents: coordinator.state().incidents.clone(),
+            data_dir: coordinator.data_dir().to_owned(),
             streams,
             counts: coordinator.transaction_counts(),
             oldest_invisible: coordinator.oldest_invisible(),
@@ -81,7 +90,8 @@ impl Inspected {
         here.or_else(|| self.inspector.answered(stream)).map_or(0.0, |at| at.seconds_behind(now))
     }
 
-    /// The age of what a stream sent last, or of the oldest commit that readers do not see if it `held` that one back.
+    /// The age of what a stream sent last, of the oldest WAL that it has not read, or of the oldest commit that readers do
+    /// not see if it `held` that one back.
     fn lag(
         &self,
         stream: SourceTabletId,
@@ -91,10 +101,17 @@ impl Inspected {
     ) -> f64 {
         let held = held.filter(|(by, _)| *by == stream).map_or(0.0, |(_, time)| time.seconds_behind(now));
         let lateness = self.inspector.progress(name).unwrap_or_default().lateness;
-        (self.answer_age(stream, name, now) + lateness.as_secs_f64()).max(held)
+        let unread = self.inspector.source_lag(name).as_secs_f64();
+        (self.answer_age(stream, name, now) + lateness.as_secs_f64()).max(held).max(unread)
     }
 
-    fn stream(&self, seen: &Seen, view: &StreamView, seen_at: Option<LogPosition>) -> StreamStatus {
+    fn stream(
+        &self,
+        seen: &Seen,
+        view: &StreamView,
+        seen_at: Option<LogPosition>,
+        problems: &mut Vec<Problem>,
+    ) -> StreamStatus {
         let progress = self.inspector.progress(&view.name).unwrap_or_default();
         let (mut state, mut cause) = self.held(seen, view);
         let is_first = |copy: &TableCopy| copy.shown.is_none() && !matches!(copy.state, CopyState::Done { .. });
@@ -110,12 +127,44 @@ impl Inspected {
                 "it joins: its tables appear when all are copied and earlier prepared transactions have ended".into(),
             );
         }
-        let mut copied = copy(&view.copies, &progress.copy, view.slot_stands, seen_at);
-        copied.cause = copied.cause.or_else(|| view.copy_awaited.clone());
+        if !view.slot_stands && self.lsn && cause.as_ref().is_some_and(|cause| cause.kind == Kind::Starting) {
+            let waits = Problem::new(
+                Kind::Starting,
+                "its slot is being created, which waits for the transactions that are open at its server",
+            );
+            cause =
+                Some(waits.with_remedy(
+                    "SELECT pid, xact_start FROM pg_stat_activity WHERE backend_xid IS NOT NULL names them",
+                ));
+        }
+        let is_visible = |copy: &TableCopy| {
+            copy.is_over()
+                && seen_at.is_some_and(|seen_at| copy.shown_at <= seen_at)
+                && self.inspector.shows(copy.shown_at)
+        };
+        let mut copied = copy(&view.copies, &progress.copy, view.slot_stands, seen_at.map(|_| &is_visible));
+        copied.cause =
+            copied.cause.or_else(|| view.copy_awaited.clone().map(|cause| Problem::new(Kind::CopyWaits, cause)));
+        let checks = self.inspector.table_checks();
+        let (check, needs_no_check) = (checks.streams.get(&view.name), !self.inspector.checks_tables(&view.name));
+        let checked = check.map(|check| check.as_of.seconds_behind(seen.now));
+        let has_check_expired = checked.is_some_and(|age| age > TABLE_CHECK_EXPIRES.as_secs_f64());
+        // A stream that does not run says why itself.
+        if state == StreamCondition::Running && (has_check_expired || check.is_none()) && !needs_no_check {
+            problems.extend(progress.publication_error.clone().or_else(|| checks.error.clone()));
+        }
+        let open =
+            seen.incidents.tables.iter().filter(|((stream, _), incident)| *stream == view.stream && incident.is_open);
+        let incidents = open.map(|((_, table), incident)| (&**table, &incident.event)).collect();
+        let evidence =
+            Evidence { copies: &view.copies, incidents, progress: &progress, needs_no_check, check, has_check_expired };
+        let installation = Installation { data_dir: &seen.data_dir, reset_sql: self.inspector.reset_sql() };
         StreamStatus {
             name: view.name.clone(),
             state,
-            cause,
+            cause: cause.map(|cause| installation.complete(cause, &view.name)),
+            tables: evidence.states(is_visible, problems),
+            tables_checked_seconds: checked,
             received: self.position(view.received.max(progress.received)),
             durable: self.position(view.durable),
             checkpointed: self.position(view.checkpointed),
@@ -128,13 +177,13 @@ impl Inspected {
 
     /// What a stream does, unless what it brought is not taken: a decision that the replica refuses stops the streams that
     /// brought it, and a log or replica that takes nothing has all of them wait.
-    fn held(&self, seen: &Seen, view: &StreamView) -> (StreamCondition, Option<String>) {
+    fn held(&self, seen: &Seen, view: &StreamView) -> (StreamCondition, Option<Problem>) {
         if let Some(cause) = seen.stopped.get(&view.stream) {
             return (StreamCondition::Stopped, Some(cause.clone()));
         }
         let (state, cause) = state(self.inspector.stream_state(view.stream, &view.name));
         if let Some((_, stall)) = self.inspector.log_stall().filter(|_| state != StreamCondition::Stopped) {
-            return (StreamCondition::Waiting, Some(stall));
+            return (StreamCondition::Waiting, Some(Problem::new(Kind::LogUnavailable, stall)));
         }
         match self.inspector.holds().into_iter().next() {
             Some(hold) if state == StreamCondition::Running => {
@@ -177,7 +226,9 @@ impl Inspected {
                 lag_seconds: 0.0,
                 backlog_bytes: progress.backlog_bytes(progress.durable),
                 records_total: progress.records,
-                copy: copy(&[], &progress.copy, true, None),
+                copy: copy(&[], &progress.copy, true, None::<fn(&TableCopy) -> bool>),
+                tables: Vec::new(),
+                tables_checked_seconds: None,
             }
         };
         Status {
@@ -190,6 +241,7 @@ impl Inspected {
             streams: progress.iter().map(stream).collect(),
             transactions: TransactionCounts::default(),
             warnings: self.inspector.remarks(),
+            problems: Vec::new(),
             leadership: None,
         }
     }
@@ -216,7 +268,12 @@ impl Inspect for Inspected {
         let safe = self.inspector.reader().and_then(|reader| reader.safe().ok());
         let seen_at = safe.map(|safe| safe.position);
         let name = |stream| seen.streams.iter().find(|view| view.stream == stream).map(|view| view.name.clone());
-        let streams: Vec<_> = seen.streams.iter().map(|view| self.stream(&seen, view, seen_at)).collect();
+        let mut problems = Vec::new();
+        let streams: Vec<_> =
+            seen.streams.iter().map(|view| self.stream(&seen, view, seen_at, &mut problems)).collect();
+        problems.extend(seen.incidents.partial.as_ref().map(remedies::shown_in_part));
+        let any_stream = streams.first().map_or("NAME", |stream| &stream.name);
+        problems.extend(seen.given_up.iter().map(|transaction| remedies::given_up(transaction, any_stream)));
         let invisible = seen.oldest_invisible.map_or(0.0, |time| time.seconds_behind(seen.now));
         let lag = match (seen.commit_order, safe) {
             // With a common clock, safe time follows the source's clock even when nothing is committed.
@@ -231,7 +288,7 @@ impl Inspect for Inspected {
         // Streams say what holds them up; without any, nobody would.
         let mut warnings =
             if streams.is_empty() { self.inspector.tablet_troubles().await } else { self.inspector.remarks() };
-        warnings.extend(seen.given_up.iter().map(lacks));
+        warnings.extend(self.inspector.ignored_markers());
         Status {
             ready: safe.is_some(),
             role: DaemonRole::Leader,
@@ -249,6 +306,7 @@ impl Inspect for Inspected {
                 aborted_total,
             },
             warnings,
+            problems,
             leadership: None,
         }
     }
@@ -279,8 +337,8 @@ impl Inspect for Inspected {
         Ok(self.inspector.clone())
     }
 
-    fn retry(&self) -> Retried {
-        self.inspector.retry()
+    async fn retry(&self) -> Retried {
+        self.inspector.retry().await
     }
 
     async fn recopy(&self, tablet: Option<&str>, table: Option<&str>) -> Result<Vec<(String, String)>, RecopyError> {
@@ -311,12 +369,6 @@ impl Inspect for Inspected {
     }
 }
 
-fn lacks(transaction: &String) -> String {
-    format!(
-        "transaction {transaction} was given up, so rows may differ from the source's; `untorn recopy --server NAME` sets them right"
-    )
-}
-
 /// Says which table may have been meant: the name without its schema is the likeliest slip.
 fn unread(error: NotReady) -> ScanError {
     match error {
@@ -341,31 +393,36 @@ fn unknown(inspector: &Inspector, reader: &Reader, table: &str) -> ScanError {
     })
 }
 
-fn state(state: StreamState) -> (StreamCondition, Option<String>) {
+fn state(state: StreamState) -> (StreamCondition, Option<Problem>) {
     match state {
-        StreamState::NotPolled => (StreamCondition::Waiting, Some("nobody pulls it yet".into())),
+        StreamState::NotPolled => (StreamCondition::Waiting, Some(Problem::new(Kind::Starting, "nobody pulls it yet"))),
         StreamState::Copying { .. } => (StreamCondition::Copying, None),
         StreamState::Running => (StreamCondition::Running, None),
         StreamState::Waiting { cause } => (StreamCondition::Waiting, Some(cause)),
         StreamState::BackPressure { tablet } => {
-            (StreamCondition::Waiting, Some(format!("its writes wait for {tablet}")))
+            (StreamCondition::Waiting, Some(Problem::new(Kind::BackPressure, format!("its writes wait for {tablet}"))))
         }
         StreamState::Stopped { cause } => (StreamCondition::Stopped, Some(cause)),
     }
 }
 
 /// How far the copies of a stream's tables are: what the log knows of each, and the rows of those on their way.
-/// Before the stream's slot stands, nobody knows its tables. Once readers are served, at `seen_at`, a copy is done when they
+/// Before the stream's slot stands, nobody knows its tables. Once readers are served, a copy is done when they
 /// see its rows: whoever waits for it means to read them.
-fn copy(copies: &[TableCopy], progress: &CopyProgress, slot_stands: bool, seen_at: Option<LogPosition>) -> CopyStatus {
+fn copy(
+    copies: &[TableCopy],
+    progress: &CopyProgress,
+    slot_stands: bool,
+    is_visible: Option<impl Fn(&TableCopy) -> bool>,
+) -> CopyStatus {
     let done = copies.iter().filter_map(|copy| match copy.state {
         CopyState::Done { rows, .. } if !progress.tables.contains_key(&copy.table) => Some(rows),
         _ => None,
     });
     let done: u64 = done.sum();
     let (rows, total) = progress.rows();
-    let is_over = |copy: &&TableCopy| match seen_at {
-        Some(seen_at) => copy.is_over() && copy.shown_at <= seen_at,
+    let is_over = |copy: &&TableCopy| match &is_visible {
+        Some(is_visible) => is_visible(copy),
         None => matches!(copy.state, CopyState::Done { .. }),
     };
     let over = copies.iter().filter(is_over).count();

@@ -133,7 +133,7 @@ pub trait Inspect: Send + Sync + 'static {
     }
 
     /// Tries again at once everything that waits or stands; answers the names.
-    fn retry(&self) -> Retried {
+    async fn retry(&self) -> Retried {
         Retried::default()
     }
 

@@ -1,29 +1,31 @@
 //! The state of replication in one sentence, and what holds it up: made from a [`Status`], without looking at anything else.
 
-use super::status::{DaemonRole, Status, StreamCondition, StreamStatus};
+use super::status::{DaemonRole, Status, StreamCondition, StreamStatus, TableState};
+use crate::problem::{Kind, Problem};
 use crate::record::HybridTime;
 use crate::standby::Roster;
 use serde::Serialize;
+use std::collections::BTreeSet;
 use std::fmt;
 
 /// From how many seconds on readers are so far behind that replication does not count as running well.
 pub(super) const LATE_SECONDS: f64 = 60.0;
 /// Streams with one trouble that are named; more are counted.
 const NAMED_MAX: usize = 4;
-/// What stands between a refusal and the statement that was refused.
-const STATEMENT: &str = "; the statement: ";
+/// A stream that takes longer than this to open is worth a word.
+const STARTS_WITHIN_SECONDS: f64 = 3.0;
 
 /// How replication as a whole goes on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ReplicationState {
-    /// Every stream runs, and readers are served.
+    /// Every stream and every table runs, and readers are served.
     Running,
-    /// Tables are copied that nobody could read before.
+    /// Tables are copied, or wait for their copy.
     Copying,
-    /// Nothing may be read yet.
+    /// Nothing may be read yet, or tables have not been checked yet.
     Starting,
-    /// It goes on by itself, but something is late: a stream waits, or readers are far behind.
+    /// It goes on, but a stream waits, readers are far behind, or a table needs attention.
     Degraded,
     /// A stream stopped at an error that an operator must fix.
     Stopped,
@@ -38,8 +40,47 @@ pub struct Trouble {
     pub streams: Vec<String>,
     /// Which streams do what, why, and the remedy where there is one.
     pub text: String,
-    /// SQL that belongs to it, in lines: what to run, or what was refused.
+    /// The SQL that fixes it. This and the following are the fields of [`Problem`].
     pub sql: Option<String>,
+    pub kind: Kind,
+    pub server: Option<String>,
+    pub table: Option<String>,
+    pub message: String,
+    pub remedy: Option<String>,
+    pub sql_server: Option<String>,
+    pub commands: Vec<String>,
+    pub offline: bool,
+}
+
+impl Trouble {
+    /// `lead` says who is affected.
+    fn new(lead: &str, problem: &Problem, streams: Vec<String>) -> Self {
+        let only_stream = streams.first().filter(|_| streams.len() == 1).cloned();
+        Self {
+            text: format!("{lead}{}", problem.sentence()),
+            sql: problem.sql.clone(),
+            kind: problem.kind,
+            server: problem.server.as_ref().map(|server| server.name.clone()).or(only_stream),
+            table: problem.table.clone(),
+            message: problem.message.clone(),
+            remedy: problem.remedy.clone(),
+            sql_server: problem.runs_sql_at().map(str::to_owned),
+            commands: problem.commands.clone(),
+            offline: problem.offline,
+            streams,
+        }
+    }
+}
+
+impl ReplicationState {
+    pub const ALL: [Self; 6] =
+        [Self::Running, Self::Copying, Self::Starting, Self::Degraded, Self::Stopped, Self::Standby];
+}
+
+impl fmt::Display for ReplicationState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
 }
 
 impl fmt::Display for Trouble {
@@ -63,7 +104,7 @@ impl Replication {
     #[must_use]
     pub fn of(status: &Status) -> Self {
         let (state, headline) = headline(status);
-        Self { state, headline, troubles: troubles(&status.streams) }
+        Self { state, headline, troubles: troubles(status) }
     }
 }
 
@@ -95,7 +136,22 @@ fn headline(status: &Status) -> (ReplicationState, String) {
             false => (ReplicationState::Starting, format!("starting: {waits}")),
         };
     }
-    if count(StreamCondition::Copying) > 0 {
+    let tables = |is_such: fn(TableState) -> bool| {
+        let such = streams.iter().flat_map(|stream| &stream.tables).filter(|table| is_such(table.state));
+        such.map(|table| &*table.name).collect::<BTreeSet<_>>()
+    };
+    let wrong = tables(TableState::needs_attention);
+    if !wrong.is_empty() || !status.problems.is_empty() {
+        let what = match wrong.first() {
+            None => "the replica needs attention".to_owned(),
+            Some(table) if wrong.len() == 1 => format!("table {table} needs attention"),
+            Some(_) => format!("{} tables need attention", wrong.len()),
+        };
+        return (ReplicationState::Degraded, format!("replication degraded: {what}"));
+    }
+    if count(StreamCondition::Copying) > 0
+        || !tables(|state| matches!(state, TableState::CopyPending | TableState::Copying)).is_empty()
+    {
         let sum = |of: fn(&StreamStatus) -> u64| streams.iter().map(of).sum::<u64>();
         let copied = match (sum(|stream| stream.copy.tables_done), sum(|stream| stream.copy.tables)) {
             (_, 0) => "copying the tables".into(),
@@ -105,6 +161,9 @@ fn headline(status: &Status) -> (ReplicationState, String) {
     }
     if !status.ready {
         return (ReplicationState::Starting, "starting: the replica has no consistent state yet".into());
+    }
+    if !tables(|state| state != TableState::Running).is_empty() {
+        return (ReplicationState::Starting, "checking the tables against their sources".into());
     }
     if status.safe_time == Some(HybridTime::MAX) {
         return match status.warnings.is_empty() {
@@ -133,50 +192,28 @@ fn age(seconds: f64) -> String {
     }
 }
 
-/// Why streams do not run. Streams that one error holds up say the same, some of them with more words before it.
-fn troubles(streams: &[StreamStatus]) -> Vec<Trouble> {
-    let mut groups: Vec<(&str, Vec<&StreamStatus>)> = Vec::new();
-    for stream in streams {
-        let Some(cause) = stream.cause.as_deref().map(without_tablet) else { continue };
-        let is_same = |known: &str| {
-            known.ends_with(cause)
-                || cause.ends_with(known)
-                || of_tablet(known).is_some_and(|of| Some(of) == of_tablet(cause))
-        };
-        match groups.iter_mut().find(|(known, _)| is_same(known)) {
-            Some((known, held)) => {
-                *known = if cause.len() > known.len() { cause } else { known };
-                held.push(stream);
-            }
-            None => groups.push((cause, vec![stream])),
+/// Each problem once: first those that stop streams, then those that hold them up, those of copies, and those of tables.
+fn troubles(status: &Status) -> Vec<Trouble> {
+    let mut groups: Vec<(&Problem, Vec<&StreamStatus>)> = Vec::new();
+    for (problem, stream) in status.streams.iter().filter_map(|stream| Some((stream.cause.as_ref()?, stream))) {
+        if problem.kind == Kind::Starting && stream.lag_seconds < STARTS_WITHIN_SECONDS {
+            continue;
+        }
+        match groups.iter_mut().find(|(known, _)| *known == problem) {
+            Some((_, held)) => held.push(stream),
+            None => groups.push((problem, vec![stream])),
         }
     }
     groups.sort_by_key(|(_, held)| !held.iter().any(|stream| stream.state == StreamCondition::Stopped));
-    let trouble = |(cause, held): (&str, Vec<&StreamStatus>)| {
-        let (cause, sql) = split(cause);
-        let streams = held.iter().map(|stream| stream.name.clone()).collect();
-        Trouble { streams, text: format!("{}: {cause}", who(&held)), sql }
-    };
-    let of_copy = |stream: &StreamStatus| {
-        let (cause, sql) = split(stream.copy.cause.as_deref()?);
-        Some(Trouble { streams: vec![stream.name.clone()], text: format!("copies from {}: {cause}", stream.name), sql })
-    };
-    groups.into_iter().map(trouble).chain(streams.iter().filter_map(of_copy)).collect()
-}
-
-/// A cause without `replica tablet NAME …: `, if the rest begins with that name, as a PostgreSQL replica's errors do. Otherwise
-/// the cause as it is.
-fn without_tablet(cause: &str) -> &str {
-    let Some((name, error)) = of_tablet(cause) else { return cause };
-    let leads = ["the tablet refuses: ", "the tablet did not answer: "];
-    let error = leads.iter().find_map(|lead| error.strip_prefix(lead)).unwrap_or(error);
-    if error.starts_with(&format!("{name} (")) { error } else { cause }
-}
-
-/// The replica tablet that a cause names first, and its error.
-fn of_tablet(cause: &str) -> Option<(&str, &str)> {
-    let (lead, error) = cause.strip_prefix("replica tablet ")?.split_once(": ")?;
-    Some((lead.split(' ').next()?, error))
+    let names = |held: &[&StreamStatus]| held.iter().map(|stream| stream.name.clone()).collect();
+    let of_streams = groups.iter().map(|(problem, held)| (format!("{}: ", who(held)), *problem, names(held)));
+    let of_copies = status.streams.iter().filter_map(|stream| {
+        Some((format!("copies from {}: ", stream.name), stream.copy.cause.as_ref()?, names(&[stream])))
+    });
+    let of_tables = status.problems.iter().map(|problem| (String::new(), problem, Vec::new()));
+    let mut seen = std::collections::HashSet::new();
+    let distinct = of_streams.chain(of_copies).chain(of_tables).filter(|(_, problem, _)| seen.insert(*problem));
+    distinct.map(|(lead, problem, streams)| Trouble::new(&lead, problem, streams)).collect()
 }
 
 /// `a is stopped, b and c are waiting`.
@@ -196,17 +233,6 @@ fn who(held: &[&StreamStatus]) -> String {
             .into_iter()
             .filter_map(of);
     parts.collect::<Vec<_>>().join(", ")
-}
-
-/// A cause as its sentences, and the SQL at its end.
-pub(super) fn split(cause: &str) -> (String, Option<String>) {
-    if let Some((text, statement)) = cause.split_once(STATEMENT) {
-        return (format!("{text}. The statement:"), Some(statement.to_owned()));
-    }
-    match cause.split_once('\n') {
-        Some((text, sql)) => (text.to_owned(), Some(sql.to_owned())),
-        None => (cause.to_owned(), None),
-    }
 }
 
 #[cfg(test)]
@@ -273,31 +299,29 @@ mod tests {
             StreamCondition::Waiting,
             StreamCondition::Stopped,
         ]);
-        let cause = "r refuses transaction x1: duplicate key; fix the cause, or skip it; the statement: INSERT INTO t";
-        status.streams[0].cause = Some(cause.into());
-        status.streams[1].cause = Some(format!("replica tablet r refuses what this stream carried: {cause}"));
-        status.streams[2].cause = Some("connection refused".into());
-        status.streams[3].cause =
-            Some("table t is missing; run there:\nCREATE TABLE t (a int);\nGRANT SELECT ON t TO u;".into());
-        let troubles = Replication::of(&status).troubles;
-        let shown: Vec<_> = troubles.iter().map(ToString::to_string).collect();
+        let refused = Problem::new(Kind::RowRefused, "duplicate key").with_command("untorn skip x1".into());
+        let missing = Problem::new(Kind::TableMissing, "table t is missing").with_sql("CREATE TABLE t (a int);");
+        let causes = [refused.clone(), refused, "connection refused".into(), missing.clone()];
+        status.streams.iter_mut().zip(causes).for_each(|(stream, cause)| stream.cause = Some(cause));
+        status.problems = vec![missing];
+        let shown: Vec<_> = Replication::of(&status).troubles.iter().map(ToString::to_string).collect();
         let expected = [
-            "s1 is stopped, s0 is waiting: replica tablet r refuses what this stream carried: r refuses transaction x1: \
-             duplicate key; fix the cause, or skip it. The statement:\nINSERT INTO t",
-            "s3 is stopped: table t is missing; run there:\nCREATE TABLE t (a int);\nGRANT SELECT ON t TO u;",
+            "s1 is stopped, s0 is waiting: duplicate key; run `untorn skip x1`",
+            "s3 is stopped: table t is missing; run there:\nCREATE TABLE t (a int);",
             "s2 is waiting: connection refused",
         ];
         assert_eq!(shown, expected);
     }
 
     #[test]
-    fn a_tablets_error_stands_once_whatever_each_stream_says_before_it() {
-        let mut status = with(&[StreamCondition::Stopped, StreamCondition::Waiting]);
-        status.streams[0].cause = Some("replica tablet r refuses what this stream carried: no".into());
-        status.streams[1].cause = Some("replica tablet r: no".into());
-        assert_eq!(Replication::of(&status).troubles.len(), 1);
-        status.streams[1].cause = Some("replica tablet other: no".into());
-        assert_eq!(Replication::of(&status).troubles.len(), 2);
+    fn replication_runs_only_if_every_table_does() {
+        for state in TableState::ALL {
+            let mut status = with(&[StreamCondition::Running]);
+            status.streams[0].tables = vec![super::super::status::TableStatus { name: "public.t".into(), state }];
+            assert_eq!(said(&status).0 == ReplicationState::Running, state == TableState::Running, "{state}");
+            assert_eq!(said(&status).0 == ReplicationState::Degraded, state.needs_attention(), "{state}");
+            assert_eq!(status.missing(std::time::Duration::MAX).is_none(), state == TableState::Running, "{state}");
+        }
     }
 
     #[test]

@@ -118,7 +118,7 @@ pub async fn metrics(
             if let Some(shown) = shown.inspect() {
                 shown.set_gauges().await;
             }
-            ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], scraped.render())
+            ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], crate::metrics::render(&scraped))
         }
     };
     let server = serve(listener.into(), health.routes().route("/metrics", get(render)), stop);
@@ -187,7 +187,13 @@ impl AdminService for Service {
 
     async fn skip(&self, request: Request<proto::SkipRequest>) -> Result<Response<proto::SkipResponse>, Status> {
         let peer = request.extensions().get::<Peer>().cloned();
-        let transaction = request.into_inner().transaction;
+        let proto::SkipRequest { transaction, table } = request.into_inner();
+        if let Some(table) = table {
+            let accepted = async { self.inspect.applier()?.accept_table(&table).await }.await;
+            audit(peer.as_ref(), "skip", &format!("table {table}"), &accepted);
+            let accepted = accepted.map_err(Status::failed_precondition)?;
+            return Ok(Response::new(proto::SkipResponse { accepted, ..Default::default() }));
+        }
         let skipped = self.inspect.skip(&transaction).await;
         let left_out = skipped.iter().flat_map(|skipped| &skipped.left_out);
         let subject = left_out.fold(transaction.clone(), |subject, part| format!("{subject}; left out at {part}"));
@@ -201,12 +207,13 @@ impl AdminService for Service {
             transaction: Some(told(skipped.transaction)),
             dependents: skipped.dependents.into_iter().map(told).collect(),
             left_out: skipped.left_out,
+            accepted: skipped.was_shown.then_some(transaction).into_iter().collect(),
         }))
     }
 
     async fn retry(&self, request: Request<proto::RetryRequest>) -> Result<Response<proto::RetryResponse>, Status> {
         self.refuse_at_a_standby()?;
-        let Retried { tablets, streams, copies } = self.inspect.retry();
+        let Retried { tablets, streams, copies } = self.inspect.retry().await;
         let subject = tablets.iter().chain(&streams).chain(&copies).map(String::as_str).collect::<Vec<_>>().join(", ");
         audit(request.extensions().get::<Peer>(), "retry", &subject, &Ok::<_, Status>(()));
         Ok(Response::new(proto::RetryResponse { tablets, streams, copies }))

@@ -3,6 +3,7 @@
 //! Its JSON is fixed: hybrid times and epochs are decimal strings, because they do not fit in a double; positions are
 //! strings as their source writes them.
 
+use crate::problem::Problem;
 use crate::record::{Epoch, HybridTime, OpId};
 use crate::standby::Roster;
 use serde::{Deserialize, Serialize};
@@ -99,6 +100,72 @@ mod decimal {
     }
 }
 
+/// Serializes a problem as its text. Its parts are in `replication.troubles`.
+mod as_text {
+    use super::Problem;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    pub fn serialize<S: Serializer>(problem: &Option<Problem>, serializer: S) -> Result<S::Ok, S::Error> {
+        problem.as_ref().map(Problem::to_string).serialize(serializer)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Problem>, D::Error> {
+        Ok(Option::<String>::deserialize(deserializer)?.map(Problem::from))
+    }
+}
+
+/// The state of one source server's part of a table.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum TableState {
+    /// It is complete, has the source's current columns, and keeps their values.
+    Running,
+    CopyPending,
+    Copying,
+    CopyFailing,
+    /// The replica's table is defined otherwise than the source's.
+    Different,
+    /// It has left the publication.
+    Unpublished,
+    /// It lacks changes that were skipped or not published.
+    Incomplete,
+    /// It has not been compared with its source lately. Also a state that only a newer version knows.
+    #[serde(other)]
+    Unchecked,
+}
+
+impl TableState {
+    pub const ALL: [Self; 8] = [
+        Self::Running,
+        Self::CopyPending,
+        Self::Copying,
+        Self::CopyFailing,
+        Self::Different,
+        Self::Unpublished,
+        Self::Incomplete,
+        Self::Unchecked,
+    ];
+
+    /// Whether it stays so until somebody acts.
+    #[must_use]
+    pub const fn needs_attention(self) -> bool {
+        matches!(self, Self::CopyFailing | Self::Different | Self::Unpublished | Self::Incomplete)
+    }
+}
+
+impl fmt::Display for TableState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct TableStatus {
+    /// `schema.table`.
+    pub name: String,
+    pub state: TableState,
+}
+
 /// What a process does for its log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -154,8 +221,8 @@ pub struct CopyStatus {
     #[serde(default)]
     pub eta_seconds: Option<u64>,
     /// Why the last attempt was cut off.
-    #[serde(default)]
-    pub cause: Option<String>,
+    #[serde(default, with = "as_text")]
+    pub cause: Option<Problem>,
 }
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -164,7 +231,8 @@ pub struct StreamStatus {
     pub name: String,
     pub state: StreamCondition,
     /// Why it is not running.
-    pub cause: Option<String>,
+    #[serde(with = "as_text")]
+    pub cause: Option<Problem>,
     /// The last record received.
     pub received: Position,
     /// Everything up to here is durable at the replica and in the log.
@@ -181,6 +249,12 @@ pub struct StreamStatus {
     pub records_total: u64,
     /// The copies of its tables.
     pub copy: CopyStatus,
+    /// Every table that it publishes, and those that have left and need attention.
+    #[serde(default)]
+    pub tables: Vec<TableStatus>,
+    /// How long ago its tables were last checked against the replica; `None` if never, as for a CDC source.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tables_checked_seconds: Option<f64>,
 }
 
 /// How many transactions wait, and where.
@@ -226,6 +300,9 @@ pub struct Status {
     /// What somebody should look at, although everything goes on.
     #[serde(default)]
     pub warnings: Vec<String>,
+    /// What keeps the replica from being right, although no stream stops for it. The JSON has them in `replication.troubles`.
+    #[serde(skip)]
+    pub problems: Vec<Problem>,
     /// With a shared log: who leads, and who would follow.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leadership: Option<Roster>,
@@ -295,6 +372,7 @@ pub(crate) mod tests {
     pub fn sample() -> Status {
         Status {
             warnings: vec!["two gids are alike".into()],
+            problems: Vec::new(),
             leadership: None,
             ready: false,
             role: DaemonRole::Leader,
@@ -313,6 +391,8 @@ pub(crate) mod tests {
                     lag_seconds: 0.25,
                     backlog_bytes: None,
                     records_total: 41,
+                    tables: Vec::new(),
+                    tables_checked_seconds: None,
                     copy: CopyStatus {
                         state: CopyPhase::Running,
                         rows: 10,
@@ -334,6 +414,8 @@ pub(crate) mod tests {
                     lag_seconds: 60.0,
                     backlog_bytes: None,
                     records_total: 0,
+                    tables: Vec::new(),
+                    tables_checked_seconds: None,
                     copy: CopyStatus::default(),
                 },
             ],
@@ -356,11 +438,11 @@ pub(crate) mod tests {
             "safe_time_lag_seconds": 2.5, "held_by": "shard-b",
             "streams": [
                 { "name": "shard-a", "state": "running", "cause": null, "received": "1/6B374D28",
-                  "durable": "1/6B374D00", "checkpointed": "0/0", "lag_seconds": 0.25, "records_total": 41,
+                  "durable": "1/6B374D00", "checkpointed": "0/0", "lag_seconds": 0.25, "records_total": 41, "tables": [],
                   "copy": { "state": "running", "rows": 10, "total": 70, "tables_done": 1, "tables": 2,
                             "rows_per_second": 1, "eta_seconds": 60, "cause": "the server went away" } },
                 { "name": "b", "state": "stopped", "cause": "the counts do not match", "received": "2.7",
-                  "durable": "2.7", "checkpointed": "1.9", "lag_seconds": 60.0, "records_total": 0,
+                  "durable": "2.7", "checkpointed": "1.9", "lag_seconds": 60.0, "records_total": 0, "tables": [],
                   "copy": { "state": "pending", "rows": 0, "total": null, "tables_done": 0, "tables": 0,
                             "rows_per_second": 0, "eta_seconds": null, "cause": null } },
             ],
@@ -369,9 +451,13 @@ pub(crate) mod tests {
             "warnings": ["two gids are alike"],
             "replication": { "state": "stopped", "headline": "replication stopped: 1 of 2 streams stopped",
                              "troubles": [{ "streams": ["b"], "text": "b is stopped: the counts do not match",
-                                             "sql": null },
+                                             "sql": null, "kind": "other", "server": "b", "table": null,
+                                             "message": "the counts do not match", "remedy": null, "sql_server": null,
+                                             "commands": [], "offline": false },
                                            { "streams": ["shard-a"], "text": "copies from shard-a: the server went away",
-                                             "sql": null }] },
+                                             "sql": null, "kind": "other", "server": "shard-a", "table": null,
+                                             "message": "the server went away", "remedy": null, "sql_server": null,
+                                             "commands": [], "offline": false }] },
         });
         assert_eq!(serde_json::to_value(&status).unwrap(), expected);
         assert_eq!(serde_json::from_value::<Status>(expected).unwrap(), status);

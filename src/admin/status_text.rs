@@ -1,8 +1,9 @@
 //! A [`Status`] as JSON and as text for people: its own fields, and what [`Replication`] makes of them.
 
 use super::replication::{Replication, ReplicationState};
-use super::status::{DaemonRole, Position, Status, StreamCondition, StreamStatus};
+use super::status::{DaemonRole, Position, Status, StreamCondition, StreamStatus, TableState};
 use super::table::TextTable;
+use crate::limits::PROBLEMS_PRINTED;
 use crate::postgres::timestamp;
 use crate::record::HybridTime;
 use serde::{Deserialize, Serialize};
@@ -35,14 +36,23 @@ impl Status {
         let runs = |stream: &StreamStatus| stream.state == StreamCondition::Running && stream.backlog_bytes.is_none();
         let is_late = self.safe_time_lag_seconds > waited.as_secs_f64()
             && self.streams.iter().any(|stream| matches!(stream.durable, Position::Lsn(_)));
-        if self.ready && self.streams.iter().all(runs) && !is_late {
+        // A change of a table's definition is as much a commit to be waited for.
+        let is_checked =
+            |stream: &StreamStatus| stream.tables_checked_seconds.is_none_or(|age| age <= waited.as_secs_f64());
+        let are_tables_right = self.problems.is_empty()
+            && self.streams.iter().flat_map(|stream| &stream.tables).all(|table| table.state == TableState::Running);
+        if self.ready
+            && self.streams.iter().all(|stream| runs(stream) && is_checked(stream))
+            && are_tables_right
+            && !is_late
+        {
             return None;
         }
         let Replication { state, headline, troubles } = Replication::of(self);
         if state == ReplicationState::Running {
             return Some("the last commits are on their way".into());
         }
-        let troubles: String = troubles.iter().map(|trouble| format!("\n{trouble}")).collect();
+        let troubles: String = troubles.iter().take(PROBLEMS_PRINTED).map(|trouble| format!("\n{trouble}")).collect();
         Some(headline + &troubles)
     }
 
@@ -101,6 +111,15 @@ impl fmt::Display for Status {
         } else {
             write!(f, "{table}")?;
         }
+        let mut tables = TextTable::new(["TABLE", "SERVER", "STATE"]);
+        let all = self.streams.iter().flat_map(|stream| stream.tables.iter().map(move |table| (table, &stream.name)));
+        let wrong: Vec<_> = all.filter(|(table, _)| table.state.needs_attention()).take(PROBLEMS_PRINTED).collect();
+        wrong
+            .iter()
+            .for_each(|(table, server)| tables.row([table.name.clone(), (*server).clone(), table.state.to_string()]));
+        if !wrong.is_empty() {
+            write!(f, "\n{tables}")?;
+        }
         let counts = &self.transactions;
         writeln!(
             f,
@@ -111,6 +130,9 @@ impl fmt::Display for Status {
             writeln!(f, "\nlook at this: {warning}")?;
         }
         // SQL that is to be run stands last, beside the prompt.
-        troubles.iter().try_for_each(|trouble| writeln!(f, "\n{trouble}"))
+        if troubles.len() > PROBLEMS_PRINTED {
+            writeln!(f, "\nthe first {PROBLEMS_PRINTED} of {} problems; --format json has all", troubles.len())?;
+        }
+        troubles.iter().take(PROBLEMS_PRINTED).try_for_each(|trouble| writeln!(f, "\n{trouble}"))
     }
 }

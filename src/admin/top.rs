@@ -235,7 +235,11 @@ const fn color_of(state: ReplicationState) -> Color {
 
 /// A transaction's reason to wait, without the causes that stand at the streams already.
 fn without_causes(text: &str, status: &Status) -> String {
-    let causes = status.streams.iter().filter_map(|stream| stream.cause.as_ref()).filter(|cause| !cause.is_empty());
+    let causes = status
+        .streams
+        .iter()
+        .filter_map(|stream| Some(stream.cause.as_ref()?.to_string()))
+        .filter(|cause| !cause.is_empty());
     causes.fold(text.to_owned(), |text, cause| text.replace(cause.as_str(), "see above"))
 }
 

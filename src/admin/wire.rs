@@ -3,9 +3,11 @@
 use super::explain::{Cause, Explanation, InvolvedSourceTablet, TransactionStatus, WaitsFor};
 use super::scan::ScanRow;
 use super::status::{
-    BadPosition, CopyPhase, CopyStatus, DaemonRole, Position, Status, StreamCondition, StreamStatus, TransactionCounts,
+    BadPosition, CopyPhase, CopyStatus, DaemonRole, Position, Status, StreamCondition, StreamStatus, TableState,
+    TableStatus, TransactionCounts,
 };
 use crate::proto::admin as proto;
+use crate::proto::problem::received;
 use crate::record::{Column, Epoch, HybridTime};
 use crate::standby::{Member, Roster};
 use bytes::Bytes;
@@ -67,6 +69,7 @@ impl From<Status> for proto::StatusResponse {
             safe_time_lag_seconds: status.safe_time_lag_seconds,
             held_by: status.held_by,
             warnings: status.warnings,
+            problems: status.problems.into_iter().map(Into::into).collect(),
             leadership: status.leadership.map(Into::into),
             streams: status.streams.into_iter().map(Into::into).collect(),
             transactions: Some(proto::TransactionCounts {
@@ -94,6 +97,7 @@ impl TryFrom<proto::StatusResponse> for Status {
             safe_time_lag_seconds: status.safe_time_lag_seconds,
             held_by: status.held_by,
             warnings: status.warnings,
+            problems: status.problems.into_iter().map(Into::into).collect(),
             leadership: status.leadership.map(Into::into),
             streams: status.streams.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
             transactions: TransactionCounts {
@@ -127,7 +131,11 @@ impl From<StreamStatus> for proto::StreamStatus {
         Self {
             name: stream.name,
             state: proto::StreamState::from(stream.state).into(),
-            cause: stream.cause,
+            cause: stream.cause.as_ref().map(ToString::to_string),
+            problem: stream.cause.map(Into::into),
+            copy_problem: stream.copy.cause.clone().map(Into::into),
+            tables: stream.tables.into_iter().map(Into::into).collect(),
+            tables_checked_seconds: stream.tables_checked_seconds,
             received: stream.received.to_string(),
             durable: stream.durable.to_string(),
             checkpointed: stream.checkpointed.to_string(),
@@ -142,7 +150,7 @@ impl From<StreamStatus> for proto::StreamStatus {
                 tables: stream.copy.tables,
                 rows_per_second: stream.copy.rows_per_second,
                 eta_seconds: stream.copy.eta_seconds,
-                cause: stream.copy.cause,
+                cause: stream.copy.cause.as_ref().map(ToString::to_string),
             }),
         }
     }
@@ -157,7 +165,9 @@ impl TryFrom<proto::StreamStatus> for StreamStatus {
         Ok(Self {
             state,
             name: stream.name,
-            cause: stream.cause,
+            cause: stream.cause.map(|text| received(stream.problem, text)),
+            tables: stream.tables.into_iter().map(Into::into).collect(),
+            tables_checked_seconds: stream.tables_checked_seconds,
             received: stream.received.parse::<Position>()?,
             durable: stream.durable.parse::<Position>()?,
             checkpointed: stream.checkpointed.parse::<Position>()?,
@@ -172,9 +182,22 @@ impl TryFrom<proto::StreamStatus> for StreamStatus {
                 tables: copy.tables,
                 rows_per_second: copy.rows_per_second,
                 eta_seconds: copy.eta_seconds,
-                cause: copy.cause,
+                cause: copy.cause.map(|text| received(stream.copy_problem, text)),
             },
         })
+    }
+}
+
+impl From<TableStatus> for proto::TableStatus {
+    fn from(TableStatus { name, state }: TableStatus) -> Self {
+        Self { name, state: state.to_string() }
+    }
+}
+
+impl From<proto::TableStatus> for TableStatus {
+    fn from(proto::TableStatus { name, state }: proto::TableStatus) -> Self {
+        let known = TableState::ALL.into_iter().find(|known| known.to_string() == state);
+        Self { name, state: known.unwrap_or(TableState::Unchecked) }
     }
 }
 

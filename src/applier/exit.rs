@@ -1,5 +1,6 @@
 //! Why a running applier, or one of its tasks, came to its end.
 
+use crate::problem::Problem;
 use crate::record::TableId;
 use crate::source::SourceError;
 use crate::tablet::TabletError;
@@ -37,22 +38,22 @@ impl ExitReason {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum SessionError {
     /// It may work again after a while.
-    Retry(String),
+    Retry(Problem),
     /// Somebody must mend it; the stream stops by name.
-    Stop(String),
+    Stop(Problem),
     /// The leader has the stream stand still by name, and knows when that is over.
-    StandStill(String),
+    StandStill(Problem),
     /// Another puller has the stream: this one leaves it alone while that one lives.
-    Fenced(String),
+    Fenced(Problem),
     /// A replica tablet lacks a row of this table, which is to be copied again.
-    LacksRow(TableId, String),
+    LacksRow(TableId, Problem),
     /// The whole applier must end.
     Ended(ExitReason),
 }
 
 impl SessionError {
     /// Why, for people; `None` where that is said elsewhere.
-    pub(super) fn cause(&self) -> Option<String> {
+    pub(super) fn cause(&self) -> Option<Problem> {
         match self {
             Self::Retry(cause) | Self::Stop(cause) | Self::StandStill(cause) | Self::Fenced(cause) => {
                 Some(cause.clone())
@@ -66,8 +67,8 @@ impl SessionError {
 impl From<SourceError> for SessionError {
     fn from(error: SourceError) -> Self {
         match error {
-            SourceError::Retry(cause) => Self::Retry(cause),
-            SourceError::Stop(cause) => Self::Stop(cause),
+            SourceError::Retry(_) => Self::Retry(error.into_problem()),
+            SourceError::Stop(_) => Self::Stop(error.into_problem()),
         }
     }
 }
@@ -77,8 +78,8 @@ impl From<super::leader::LeaderError> for SessionError {
         match error {
             super::leader::LeaderError::Stop(cause) => Self::Stop(cause),
             super::leader::LeaderError::Refused(cause) => Self::StandStill(cause),
-            super::leader::LeaderError::Fenced(cause) => Self::Fenced(cause),
-            other => Self::Retry(other.to_string()),
+            super::leader::LeaderError::Fenced(cause) => Self::Fenced(cause.into()),
+            other => Self::Retry(other.to_string().into()),
         }
     }
 }
@@ -86,13 +87,13 @@ impl From<super::leader::LeaderError> for SessionError {
 impl SessionError {
     /// What a tablet's error means for the stream that met it. `here` says whether the tablet lives in this process.
     pub(super) fn of_tablet(name: &str, here: bool, error: &TabletError) -> Self {
-        let cause = format!("replica tablet {name}: {error}");
+        let cause = error.problem(name);
         match error {
             TabletError::Refused(_) | TabletError::RefusedWrite(_) | TabletError::WrittenTwice { .. } => {
                 Self::Stop(cause)
             }
             TabletError::LacksRow { table, .. } => Self::LacksRow(*table, cause),
-            TabletError::Poisoned(_) if here => Self::Ended(ExitReason::Failed(cause)),
+            TabletError::Poisoned(_) if here => Self::Ended(ExitReason::Failed(cause.to_string())),
             _ => Self::Retry(cause),
         }
     }

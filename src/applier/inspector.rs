@@ -7,14 +7,15 @@ use super::local::LocalTables;
 use super::pull::{SharedBudget, StreamContext, StreamProgress, Streams};
 use super::read_state::{FinishedCounts, PullerStates};
 use super::reader::{NotReady, Reader};
+use super::table_check::TableChecks;
 use super::tablets::ApplyQueue;
 use crate::coordinator::{Coordinator, ReadPoint};
 use crate::local::{LocalError, Reason};
 use crate::metrics::{
     BUDGET, BUDGET_FREE, BUDGET_USED, PROVISIONAL_BYTES, PROVISIONAL_OLDEST, PROVISIONAL_RECORDS, STREAM,
-    STREAM_IN_WORK, TABLET,
+    STREAM_IN_WORK, TABLET, WITHDRAWN,
 };
-use crate::record::{Epoch, HybridTime, SourceTabletId};
+use crate::record::{Epoch, HybridTime, LogPosition, OpId, SourceTabletId};
 use crate::source::{Source, SourceError};
 use crate::tablet::TabletStats;
 use ::metrics::gauge;
@@ -34,6 +35,7 @@ pub struct Inspector {
     pub(super) streams: Streams,
     pub(super) budget: Arc<SharedBudget>,
     pub(super) clock: Clock,
+    pub(super) table_checks: watch::Receiver<TableChecks>,
 }
 
 /// The part that only a process has that owns the transaction records.
@@ -112,6 +114,44 @@ impl Inspector {
         }
     }
 
+    /// A warning, if markers have come that had no effect.
+    #[must_use]
+    pub fn ignored_markers(&self) -> Option<String> {
+        self.local_leader.as_ref()?.pullers.borrow().ignored_markers.clone()
+    }
+
+    /// What the last check of the tables has found.
+    #[must_use]
+    pub fn table_checks(&self) -> TableChecks {
+        self.table_checks.borrow().clone()
+    }
+
+    /// For how long a stream's server has had flushed changes that this process has not read.
+    #[must_use]
+    pub fn source_lag(&self, name: &str) -> Duration {
+        let pulled = self.streams.named(name).filter(|context| context.progress().backlog_end > OpId::ZERO);
+        pulled.map_or(Duration::ZERO, |context| context.source.lag())
+    }
+
+    /// Whether the tables of this stream are checked: those of a PostgreSQL source.
+    #[must_use]
+    pub fn checks_tables(&self, name: &str) -> bool {
+        self.streams.named(name).is_some_and(|context| context.source.tables().is_some())
+    }
+
+    /// Whether readers of every replica tablet see the log up to here.
+    #[must_use]
+    pub fn shows(&self, position: LogPosition) -> bool {
+        self.reader().is_some_and(|reader| reader.tablets.named().iter().all(|tablet| tablet.leader.shows(position)))
+    }
+
+    /// For each server of a PostgreSQL replica, the SQL after which a new data directory can copy to it.
+    #[must_use]
+    pub fn reset_sql(&self) -> Vec<(String, String)> {
+        let tablets = self.local_leader.iter().flat_map(|view| view.reader.tablets.named());
+        tablets.filter_map(|tablet| tablet.leader.schema()).flat_map(|schema| schema.reset_sql()).collect()
+    }
+
     /// What the sources say that somebody should look at.
     #[must_use]
     pub fn remarks(&self) -> Vec<String> {
@@ -139,6 +179,15 @@ impl Inspector {
                 return Ok(Err(error.to_string()));
             }
         }
+        if let Some(context) = stream.as_ref().filter(|_| table.is_none()).and_then(|name| self.streams.named(name)) {
+            // Whether it needs a new slot is known once it has tried to connect.
+            let connected = async {
+                while context.source.tables().is_some() && context.progress().state == StreamState::NotPolled {
+                    tokio::time::sleep(Duration::from_millis(50)).await;
+                }
+            };
+            tokio::time::timeout(crate::limits::CONNECT_TIMEOUT, connected).await.ok();
+        }
         let asked = match &self.local_leader {
             Some(local_leader) => local_leader.leader.ask(|reply| LeaderCommand::Recopy { stream, table, reply }).await,
             None => Err(LeaderError::Unavailable("it lives in another process; ask that one".into())),
@@ -165,19 +214,16 @@ impl Inspector {
         let Some(LeaderView { local, .. }) = &self.local_leader else { return };
         local.set_gauges();
         for (name, stats) in self.tablet_stats().await {
-            // A tablet that does not answer keeps its last numbers; its absence shows in what waits for it.
-            if let Some(stats) = stats {
-                gauge!(PROVISIONAL_RECORDS, TABLET => name.clone()).set(stats.provisional_records as f64);
-                gauge!(PROVISIONAL_BYTES, TABLET => name).set(stats.provisional_bytes as f64);
-            }
+            let [records, bytes] = stats
+                .map_or([WITHDRAWN; 2], |stats| [stats.provisional_records as f64, stats.provisional_bytes as f64]);
+            gauge!(PROVISIONAL_RECORDS, TABLET => name.clone()).set(records);
+            gauge!(PROVISIONAL_BYTES, TABLET => name).set(bytes);
         }
         let oldest = |coordinator: &Coordinator, now: HybridTime| {
             let since = coordinator.oldest_undecided();
             since.map_or(0.0, |since| since.seconds_behind(now))
         };
-        if let Ok(seconds) = self.query(oldest).await {
-            gauge!(PROVISIONAL_OLDEST).set(seconds);
-        }
+        gauge!(PROVISIONAL_OLDEST).set(self.query(oldest).await.unwrap_or(WITHDRAWN));
     }
 
     /// The replica tablets by name, with what each holds if it says so soon; none where another process leads.
@@ -199,7 +245,7 @@ impl Inspector {
         let silent =
             stats.iter().filter(|(name, stats)| stats.is_none() && holds.iter().all(|hold| hold.tablet != *name));
         let silent = silent.map(|(name, _)| format!("replica tablet {name} does not answer; start its tablet server"));
-        holds.iter().map(|hold| hold.cause.clone()).chain(silent).collect()
+        holds.iter().map(|hold| hold.cause.to_string()).chain(silent).collect()
     }
 
     /// The sources of this process' configuration, in its order.

@@ -17,6 +17,7 @@ mod read_state;
 mod reader;
 mod refusals;
 mod scan_at;
+mod table_check;
 mod tablets;
 
 pub use backup_cut::{BackupCut, ServerCut};
@@ -32,6 +33,7 @@ pub use read_state::{ReadState, SchemaVersions};
 pub use reader::{NotReady, Reader, TableScan};
 pub use refusals::{Retried, Skipped, TransactionName};
 pub use scan_at::ScanAt;
+pub use table_check::{StreamCheck, TableCheck, TableChecks};
 pub use tablets::{Hold, NamedTablet, Tablets};
 
 use crate::coordinator::{Settings, StreamPhase};
@@ -140,12 +142,26 @@ impl Applier {
             pullers.spawn(Copier::beside(&puller, copy).run(host.seed(index)));
             pullers.spawn(pull_adopted(puller, all_streams.clone(), copy, host.seed(index)));
         }
+        let (checks, table_checks) = watch::channel(TableChecks::default());
         let inspector = Inspector {
+            table_checks,
             local_leader: local_leader.as_ref().map(|local_leader| local_leader.view.clone()),
             streams: all_streams,
             budget,
             clock: host.clock,
         };
+        if let Some(view) =
+            inspector.local_leader.clone().filter(|_| streams.iter().any(|stream| stream.source.tables().is_some()))
+        {
+            let (checker, mut drain) =
+                (table_check::TableChecker::new(view, streams, inspector.clock.clone(), checks), drain);
+            pullers.spawn(async move {
+                tokio::select! {
+                    () = checker.run() => Ok(()),
+                    () = drain_requested(&mut drain) => Ok(()),
+                }
+            });
+        }
         Ok(Self { leader, local_leader, inspector, draining, pullers })
     }
 

@@ -71,6 +71,10 @@ pub struct PullerStates {
     pub answered: BTreeMap<SourceTabletId, HybridTime>,
     /// Who each stream's puller is, for people.
     pub names: BTreeMap<SourceTabletId, String>,
+    /// When the leader last heard what each stream's publication has.
+    pub published: BTreeMap<SourceTabletId, HybridTime>,
+    /// Why markers that the streams carry have no effect.
+    pub ignored_markers: Option<String>,
 }
 
 impl PullerStates {

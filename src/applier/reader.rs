@@ -6,6 +6,7 @@ use super::read_state::{ReadState, SchemaVersions};
 use super::tablets::{Tablet, Tablets};
 use crate::coordinator::{Absence, ReadPoint, TabletMap};
 use crate::limits::{PAGE_BYTES, READ_PATIENCE_MS, SHOWN_COPY_PATIENCE};
+use crate::problem::Kind;
 use crate::record::{HybridTime, Key, LogPosition, TableId, TableSchema, means_table};
 use crate::router::Router;
 use crate::tablet::{ReadPage, ReadRequest, TabletError, TabletSnapshot, VersionedRow};
@@ -22,6 +23,7 @@ pub(super) const ASKED_AGAIN_AFTER: Duration = Duration::from_millis(100);
 pub struct Reader {
     pub(super) shown: watch::Receiver<ReadState>,
     pub(super) tablets: Tablets,
+    pub(super) queues: Arc<[Arc<super::tablets::ApplyQueue>]>,
 }
 
 /// Why there is no read point.
@@ -230,13 +232,18 @@ impl Reader {
         let tablet = self.mapped(tablet)?;
         let patience = Instant::now() + Duration::from_millis(READ_PATIENCE_MS);
         loop {
+            // Waiting does not bring back what a tablet has lost.
+            let mut holds = self.queues.iter().filter_map(|queue| queue.hold_now());
+            if let Some(hold) = holds.find(|hold| hold.tablet == tablet.name && hold.cause.kind == Kind::ReplicaLost) {
+                return Err(TabletError::Refused(hold.cause));
+            }
             match tablet.leader.read(request.clone()).await {
                 Err(TabletError::Indeterminate(_)) if Instant::now() < patience => {
                     tokio::time::sleep(ASKED_AGAIN_AFTER).await;
                 }
                 // The tablet may have passed over a write while this waited for it.
                 Ok(_) if self.shown.borrow().latest.is_none() => {
-                    return Err(TabletError::Indeterminate(NotReady::Start.to_string()));
+                    return Err(TabletError::Indeterminate(NotReady::Start.to_string().into()));
                 }
                 answer => return answer,
             }
@@ -247,7 +254,7 @@ impl Reader {
     fn mapped(&self, tablet: usize) -> Result<Tablet, TabletError> {
         let map = Arc::clone(&self.shown.borrow().map);
         let tablets = self.tablets.of(&map).map_err(TabletError::Refused)?;
-        let none = || TabletError::Refused(format!("no replica tablet {tablet}"));
+        let none = || TabletError::Refused(format!("no replica tablet {tablet}").into());
         tablets.into_iter().nth(tablet).ok_or_else(none)
     }
 
@@ -357,7 +364,7 @@ impl TableScan {
             Some(frozen) => frozen,
             None => {
                 let schemas = self.reader.schemas();
-                let unknown = || TabletError::Refused(format!("table {} is not known", self.table));
+                let unknown = || TabletError::Refused(format!("table {} is not known", self.table).into());
                 let schema = schemas.of(self.table).last().ok_or_else(unknown)?.clone();
                 self.frozen.insert(tablet.leader.freeze(schema, self.at.position, None).await?)
             }

@@ -4,9 +4,11 @@
 use super::inspector::Inspector;
 use super::leader::LeaderCommand;
 use super::tablets::{ApplyQueue, Hold};
-use crate::coordinator::{Coordinator, GivenUp};
+use crate::coordinator::{Coordinator, GivenUp, IncidentItem, Promise};
 use crate::record::{HybridTime, TransactionId};
+use crate::tablet::SkipEffects;
 use std::sync::Arc;
+use std::time::Duration;
 use tracing::warn;
 
 /// A transaction that was given up.
@@ -17,6 +19,8 @@ pub struct Skipped {
     pub dependents: Vec<TransactionName>,
     /// Of a CDC service's transaction: what the replica lacks, by source tablet.
     pub left_out: Vec<String>,
+    /// It had become visible in part, and has only been accepted as it is.
+    pub was_shown: bool,
 }
 
 /// What is tried again.
@@ -59,8 +63,12 @@ impl Inspector {
 
     /// Has everything tried again at once that waits or stands: replica tablets that do not take decisions, and this process'
     /// streams and copies. Answers their names.
-    #[must_use]
-    pub fn retry(&self) -> Retried {
+    pub async fn retry(&self) -> Retried {
+        if let Some(view) = &self.local_leader {
+            // A log that takes nothing must not keep the rest from being tried.
+            let resumed = view.leader.update(Coordinator::handle_retry);
+            tokio::time::timeout(Duration::from_secs(2), resumed).await.ok();
+        }
         let held = self
             .local_leader
             .iter()
@@ -79,6 +87,34 @@ impl Inspector {
         Retried { tablets, streams, copies: copies.collect() }
     }
 
+    async fn update<T: Send + 'static>(
+        &self,
+        update: impl FnOnce(&mut Coordinator, HybridTime) -> Promise<T> + Send + 'static,
+    ) -> Result<T, String> {
+        let view = self.local_leader.as_ref().ok_or("another process leads; ask that one")?;
+        view.leader.update(update).await.map_err(|error| error.to_string())
+    }
+
+    /// Accepts that a table, or every table with `*`, differs from its source as status reports. Returns the tables.
+    ///
+    /// # Errors
+    /// Status reports nothing of that table that can be accepted.
+    pub async fn accept_table(&self, table: &str) -> Result<Vec<String>, String> {
+        let name = table.to_owned();
+        let tables = self.update(move |coordinator, now| coordinator.handle_accept_table(now, &name)).await?;
+        if tables.is_empty() {
+            return Err(format!("{table} has not left a publication, and lacks no skipped changes: see untorn status"));
+        }
+        warn!(tables = tables.join(", "), "an operator has accepted that tables differ from their source");
+        Ok(tables)
+    }
+
+    /// Accepts the transactions that were shown in part, if this is the latest of them.
+    async fn accept_partial(&self, transaction: &str) -> Result<bool, String> {
+        let name = transaction.to_owned();
+        self.update(move |coordinator, now| coordinator.handle_accept_partial(now, &name)).await
+    }
+
     /// Gives up a CDC service's transaction, if one of this name holds a stream or safe time.
     async fn give_up(&self, transaction: &str) -> Option<Skipped> {
         let (leader, transaction) = (&self.local_leader.as_ref()?.leader, transaction.to_owned());
@@ -87,7 +123,7 @@ impl Inspector {
         warn!(source_id = %source, left_out = left_out.join("; "), "an operator gave up a transaction: the replica lacks it");
         self.streams.iter().for_each(|context| _ = context.request_retry());
         let transaction = TransactionName { transaction: id.unwrap_or_default(), source_id: source.to_string() };
-        Some(Skipped { transaction, dependents: Vec::new(), left_out })
+        Some(Skipped { transaction, dependents: Vec::new(), left_out, was_shown: false })
     }
 
     /// Gives up the transaction that a replica tablet refuses, or that a CDC service does not set right.
@@ -97,6 +133,11 @@ impl Inspector {
     pub async fn skip(&self, transaction: &str) -> Result<Skipped, String> {
         if let Some(skipped) = self.give_up(transaction).await {
             return Ok(skipped);
+        }
+        if self.accept_partial(transaction).await? {
+            let transaction =
+                TransactionName { transaction: TransactionId::default(), source_id: transaction.to_owned() };
+            return Ok(Skipped { transaction, dependents: Vec::new(), left_out: Vec::new(), was_shown: true });
         }
         let name = transaction.to_owned();
         let fitting = move |coordinator: &Coordinator, _: HybridTime| {
@@ -111,11 +152,15 @@ impl Inspector {
             let reader = self.reader();
             let named = reader.iter().flat_map(|reader| reader.tablets.named()).find(|named| named.name == tablet);
             let Some(named) = named else { continue };
-            let dependents = named.leader.skip(write.transaction).await.map_err(|error| error.to_string())?;
+            let effects = named.leader.skip(write.transaction).await.map_err(|error| error.to_string())?;
+            let SkipEffects { tables, dependents } = effects;
+            let skipped = IncidentItem::Skipped { transaction: write.transaction.to_string(), tables };
+            self.update(|coordinator, now| coordinator.handle_incident(now, skipped)).await?;
             let names = move |coordinator: &Coordinator, _: HybridTime| Skipped {
                 transaction: transaction_name(coordinator, write.transaction),
                 dependents: dependents.iter().map(|&dependent| transaction_name(coordinator, dependent)).collect(),
                 left_out: Vec::new(),
+                was_shown: false,
             };
             let skipped = self.query(names).await.map_err(|error| error.to_string())?;
             warn!(

@@ -274,7 +274,7 @@ async fn until_status(admin: &str, is_so: impl Fn(&Status) -> bool) -> io::Resul
             Some(stopped) => Err(io::Error::other(format!(
                 "{} is stopped: {}",
                 stopped.name,
-                stopped.cause.as_deref().unwrap_or_default()
+                stopped.cause.clone().unwrap_or_default()
             ))),
             None => Ok(is_so(&status)),
         }

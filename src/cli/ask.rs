@@ -10,6 +10,7 @@ use crate::admin::local::LocalClient;
 use crate::admin::scan::{JsonRows, ScanAt, csv_row};
 use crate::admin::status::Status;
 use crate::admin::top::Top;
+use crate::proto::admin::SkipRequest;
 use std::io::{self, Write};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -117,7 +118,12 @@ pub async fn explain(args: &ExplainArgs, out: &mut (impl Write + Send)) -> Resul
 /// # Errors
 /// When it refuses no such transaction, or the daemon does not answer.
 pub async fn skip(args: &SkipArgs, out: &mut (impl Write + Send)) -> Result<(), CommandError> {
-    let skipped = AdminClient::connect(args.admin.address()?).await?.skip(&args.transaction).await?;
+    let request = SkipRequest { transaction: args.transaction.clone().unwrap_or_default(), table: args.table.clone() };
+    let skipped = AdminClient::connect(args.admin.address()?).await?.skip(request).await?;
+    if !skipped.accepted.is_empty() {
+        skipped.accepted.iter().try_for_each(|name| writeln!(out, "accepted as it is: {name}"))?;
+        return Ok(out.flush()?);
+    }
     for (number, given) in skipped.transaction.iter().chain(&skipped.dependents).enumerate() {
         let what = if number == 0 { "skipped" } else { "depends on it" };
         writeln!(out, "{what}: {} ({})", given.transaction, given.source_id)?;

@@ -52,7 +52,7 @@ pub async fn check(args: &CheckArgs, out: &mut (impl Write + Send)) -> Result<()
     let (mut servers, mut summary) = (Vec::new(), None);
     match Configuration::load(&args.config, &config::process_vars()) {
         Ok(configuration) => {
-            found.look(&configuration).await;
+            found.look(&configuration, args.connect).await;
             Box::pin(found.look_at_shared_log(&configuration, args.connect)).await;
             summary = Some(match &configuration {
                 Configuration::Daemon(config) => self::summary(config),
@@ -96,7 +96,7 @@ pub async fn check(args: &CheckArgs, out: &mut (impl Write + Send)) -> Result<()
 
 impl Found {
     /// Looks at the folder, the ports and the log.
-    async fn look(&mut self, configuration: &Configuration) {
+    async fn look(&mut self, configuration: &Configuration, connect: bool) {
         let data_dir = match configuration {
             Configuration::Daemon(config) => &config.data_dir,
             Configuration::TabletServer(config) => &config.data_dir,
@@ -116,6 +116,10 @@ impl Found {
                 self.faults.push("data_dir", what, "stop it, or name another folder");
             }
             (Some(_), _) => {}
+            // Whoever checks a file need not be the user who runs untorn.
+            (None, Some(what)) if !connect && data_dir::needs_other_user(data_dir) => {
+                self.warnings.push("data_dir", what, data_dir::MAKE_IT);
+            }
             (None, Some(what)) => self.faults.push("data_dir", what, data_dir::MAKE_IT),
             (None, None) => {
                 if let Configuration::Daemon(config) = configuration {

@@ -104,6 +104,13 @@ pub(super) fn unusable(path: &Path) -> Option<String> {
     }
 }
 
+/// Whether the directory is not there, and only this user's privileges keep it from being created.
+pub(super) fn needs_other_user(path: &Path) -> bool {
+    let path = absolute(path);
+    let parent = path.ancestors().find(|place| place.exists()).filter(|place| *place != path && place.is_dir());
+    parent.is_some_and(|parent| access(parent, Access::WRITE_OK | Access::EXEC_OK) == Err(rustix::io::Errno::ACCESS))
+}
+
 /// The free bytes of the folder's disk, if they are fewer than the reserve takes.
 pub(super) fn little_space(path: &Path) -> Option<u64> {
     // A file system without a limit has no blocks.

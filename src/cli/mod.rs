@@ -17,6 +17,7 @@ mod signals;
 mod source;
 mod tablet;
 mod verify;
+mod version;
 
 pub use crate::admin::Format;
 pub use ask::{explain, log_level, recopy, retry, scan, skip, status, top, trim};
@@ -76,7 +77,7 @@ pub enum Command {
     Scan(ScanArgs),
     /// Copy tables again from their servers, while replication continues
     Recopy(RecopyArgs),
-    /// Skip a transaction that the replica refuses, or whose records are wrong
+    /// Skip a transaction that the replica refuses, or accept a difference that status reports
     Skip(SkipArgs),
     /// Try again at once whatever was refused or has stopped
     Retry(AdminArgs),
@@ -106,7 +107,7 @@ pub enum Command {
     },
     /// Print the manual page: untorn man | man -l -
     Man,
-    /// Print the version
+    /// Print the version, commit, features and storage formats
     Version,
 }
 
@@ -309,8 +310,11 @@ pub struct ScanArgs {
 #[derive(Args, Debug)]
 pub struct SkipArgs {
     /// untorn's id, the source's id (a gid), or SERVER:xid of the refused transaction
-    #[arg(value_name = "TXN")]
-    pub transaction: String,
+    #[arg(value_name = "TXN", required_unless_present = "table")]
+    pub transaction: Option<String>,
+    /// Accept that this table has left the publication or lacks changes, as status reports; '*' for all
+    #[arg(long, value_name = "NAME", conflicts_with = "transaction")]
+    pub table: Option<String>,
     /// Where the daemon is.
     #[command(flatten)]
     pub admin: AdminArgs,

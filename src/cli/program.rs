@@ -49,7 +49,7 @@ fn run(command: Command) -> Result<ExitCode, CommandError> {
         Command::Completions { shell } => commands::completions(shell, &mut out)?,
         Command::Config(args) => super::import::config(&args, &mut out)?,
         Command::Man => commands::manual(&mut out)?,
-        Command::Version => writeln!(out, "untorn {}", env!("CARGO_PKG_VERSION"))?,
+        Command::Version => write!(out, "{}", super::version::describe())?,
         Command::Check(args) => runtime()?.block_on(super::check(&args, &mut out))?,
         Command::Status(args) => runtime()?.block_on(super::status(&args, &mut out))?,
         Command::Top(args) => runtime()?.block_on(super::top(&args))?,

@@ -59,7 +59,13 @@ impl Command {
     /// Answers what it did, for people.
     pub(super) async fn run(&self, daemon: &Daemon, who: &Peer) -> Result<String> {
         let (what, subject, outcome) = match self {
-            Self::Retry => ("retry", String::new(), daemon.must_lead().map(|()| retried(daemon.inspect.retry()))),
+            Self::Retry => {
+                let outcome = async {
+                    daemon.must_lead()?;
+                    Ok(retried(daemon.inspect.retry().await))
+                };
+                ("retry", String::new(), outcome.await)
+            }
             Self::Skip(id) => ("skip", id.clone(), daemon.inspect.skip(id).await.map(skipped).map_err(not_here)),
             Self::Recopy { server, table } => {
                 let subject: Vec<&str> = server.iter().chain(table).map(String::as_str).collect();
@@ -84,7 +90,10 @@ fn retried(Retried { tablets, streams, copies }: Retried) -> String {
     }
 }
 
-fn skipped(Skipped { transaction, dependents, left_out }: Skipped) -> String {
+fn skipped(Skipped { transaction, dependents, left_out, was_shown }: Skipped) -> String {
+    if was_shown {
+        return format!("accepted: {}", transaction.source_id);
+    }
     let dependents = dependents.iter().map(|later| format!("{} wrote its rows later", later.transaction));
     let left_out = left_out.iter().map(|part| format!("left out at {part}"));
     let parts = [format!("{} is given up", transaction.transaction)].into_iter().chain(left_out).chain(dependents);

@@ -127,7 +127,7 @@ pub use machine::{
 pub use machine::{CutBounds, LocalSettings, NotCreated, SourcePositions, StreamCut, invariants};
 pub use state::{
     Absence, Applied, Branch, BranchExtra, CommitRecord, Decided, Decision, Disputes, ForeignSlot, Generation, Joining,
-    Marked, MarkedPart, MarkerFault, Missing, Place, ReadPoint, Refused, SNAPSHOT_VERSION, START_OVER, Start, State,
-    StreamRecord, TableCopy, TableSwitch, Transaction, TransactionStatus, Transactions, Work,
+    Marked, MarkedPart, MarkerFault, Missing, Place, ReadPoint, Refused, SNAPSHOT_VERSION, Start, State, StreamRecord,
+    TableCopy, TableSwitch, Transaction, TransactionStatus, Transactions, Work,
 };
-pub use state::{LocalOutcome, LocalState};
+pub use state::{Incidents, LocalOutcome, LocalState, PartialTransactions, TableEvent, TableIncident};

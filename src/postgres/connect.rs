@@ -3,6 +3,7 @@
 use super::parameters::{HostAddress, Parameters};
 use super::tls::Tls;
 use crate::limits;
+use crate::problem::Server;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -60,9 +61,10 @@ impl Target {
 
     /// The server as messages name it: `shard-a (10.0.0.1:5432/app)`.
     #[must_use]
-    pub fn label(&self) -> String {
+    pub fn label(&self) -> Server {
         let servers: Vec<String> = self.places.iter().map(ToString::to_string).collect();
-        format!("{} ({}/{})", self.name, servers.join(","), self.database())
+        let label = format!("{} ({}/{})", self.name, servers.join(","), self.database());
+        Server { name: self.name.clone(), label }
     }
 
     /// The hosts of the URL, each with its port.

@@ -46,6 +46,7 @@ impl Login {
     /// There is none.
     pub fn password(&self) -> Result<&[u8], Failure> {
         let none = |why: &String| Failure {
+            origin: Box::default(),
             code: "28P01".into(),
             message: format!("the server asks for a password, and none is given{why}"),
         };
@@ -133,7 +134,7 @@ impl Target {
         let code = refused.iter().rev().map(|(_, failure)| failure.code.clone()).find(|code| !code.is_empty());
         let each = refused.iter().map(|(place, failure)| format!("{place}: {}", failure.message));
         let each: Vec<String> = each.collect();
-        Failure { code: code.unwrap_or_default(), message: format!("no host takes writes ({})", each.join("; ")) }
+        Failure::new(&code.unwrap_or_default(), format!("no host takes writes ({})", each.join("; ")))
     }
 
     async fn login(&self, place: &HostAddress) -> Login {

@@ -1,10 +1,13 @@
 //! How a PostgreSQL server is reached: by libpq's words, over TLS where asked for, with a session that moves its own
 //! bytes. Sources and replicas share it; what a failure means to each stands with them.
 
+pub mod catalog_version;
 mod certificate;
 mod chain;
+pub mod column_types;
 pub mod connect;
 pub mod copied;
+pub mod definition;
 pub mod error;
 pub mod login;
 mod methods;

@@ -54,5 +54,5 @@ pub fn is_refused(failure: &Failure) -> bool {
 }
 
 fn refused() -> Failure {
-    Failure { code: "08P01".into(), message: REFUSED.into() }
+    Failure::new("08P01", REFUSED)
 }

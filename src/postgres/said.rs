@@ -3,8 +3,7 @@
 //! Messages come in the server's language (`lc_messages`), which few roles may choose. So what decides, and what is left out, goes by
 //! the fields that are the same in all of them: the SQLSTATE, and the routine in the server's source.
 
-use super::error::Failure;
-use super::quote;
+use super::error::{Failure, Origin};
 use tokio_postgres::error::DbError;
 
 /// An error or a notice.
@@ -21,6 +20,7 @@ pub struct Said {
     schema: Option<String>,
     table: Option<String>,
     column: Option<String>,
+    constraint: Option<String>,
 }
 
 impl From<&DbError> for Said {
@@ -37,6 +37,7 @@ impl From<&DbError> for Said {
             schema: owned(server.schema()),
             table: owned(server.table()),
             column: owned(server.column()),
+            constraint: owned(server.constraint()),
         }
     }
 }
@@ -56,6 +57,7 @@ impl Said {
             b's' => self.schema = Some(value),
             b't' => self.table = Some(value),
             b'c' => self.column = Some(value),
+            b'n' => self.constraint = Some(value),
             _ => {}
         }
     }
@@ -72,7 +74,11 @@ impl Said {
         if self.routine == "ReportCopyError" && self.code == "XX000" {
             self.code = "23000".into();
         }
-        Failure { message: self.told(), code: self.code }
+        let message = self.told();
+        let [schema, table, column, constraint] =
+            [self.schema, self.table, self.column, self.constraint].map(Option::unwrap_or_default);
+        let origin = Box::new(Origin { routine: self.routine, schema, table, column, constraint });
+        Failure { code: self.code, message, origin }
     }
 
     fn told(&self) -> String {
@@ -83,18 +89,10 @@ impl Said {
         // quotes it, and details and hints may.
         let of_rows = ["22", "23", "P0", "38", "39", "XX"].iter().any(|class| self.code.starts_with(class));
         let mut told =
-            if self.code.starts_with("22") { unreadable(&self.code, &self.message) } else { self.in_english() };
+            if self.code.starts_with("22") { unreadable(&self.code, &self.message) } else { self.message.clone() };
         let hint = self.hint.as_deref().filter(|hint| !of_rows || hint.is_ascii() && !hint.contains('"'));
         for more in [self.detail.as_deref().filter(|_| !of_rows), hint].into_iter().flatten() {
             told = format!("{told} ({more})");
-        }
-        if let ("23502", Some(schema), Some(table), Some(column)) =
-            (&self.code[..], &self.schema, &self.table, &self.column)
-        {
-            let (table, column) = (format!("{}.{}", quote(schema), quote(table)), quote(column));
-            told += &format!(
-                " (if the source has no such column, run: ALTER TABLE {table} ALTER COLUMN {column} DROP NOT NULL;)"
-            );
         }
         told
     }
@@ -110,19 +108,6 @@ impl Said {
         Some(format!(
             "a function there raised an error{place}; its message may contain row values, so see the server's log"
         ))
-    }
-
-    /// The message; one that decides what is done or advised begins in English, whatever the server's language.
-    fn in_english(&self) -> String {
-        let decides = match (&self.code[..], &self.routine[..]) {
-            ("42704", "get_publication_oid" | "GetPublicationByName" | "get_publication_by_name") => {
-                "publication not found"
-            }
-            ("42501", "check_enable_rls" | "ExecWithCheckOptions") => "row-level security applies",
-            _ => return self.message.clone(),
-        };
-        let known = ["publication", "row-level security"].iter().any(|words| self.message.contains(words));
-        if known { self.message.clone() } else { format!("{decides} ({})", self.message) }
     }
 }
 

@@ -21,6 +21,8 @@ pub struct SourceBatch {
     pub head: OpId,
     /// The source's clock when it sent this, for lag; zero when it did not say.
     pub sent_at: HybridTime,
+    /// Of a PostgreSQL source: the last commit at or below `upto`, if that is not the one of the batch before.
+    pub last_commit: Option<super::LastCommit>,
     /// About how many bytes the records take in memory.
     pub bytes: usize,
 }

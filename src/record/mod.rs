@@ -13,6 +13,7 @@ mod content;
 mod hybrid_time;
 mod ids;
 mod key;
+mod last_commit;
 mod local;
 mod marker;
 mod op_id;
@@ -29,6 +30,7 @@ pub use ids::{
     BranchId, Epoch, LogPosition, ReplicaTabletId, SourceTabletId, SourceTransactionId, TableId, TransactionId,
 };
 pub use key::Key;
+pub use last_commit::LastCommit;
 pub use local::{LocalBatch, LocalColumn, LocalHorizon, LocalTable, LocalTransactionId, LocalWrite};
 pub use marker::Marker;
 pub use op_id::OpId;

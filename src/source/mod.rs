@@ -6,10 +6,12 @@
 
 pub mod cdc;
 pub mod postgres;
+pub mod tables;
 pub mod wal;
 
 use crate::coordinator::{Notice, PublishedTable, Spoken, Terms};
 use crate::flow::Retention;
+use crate::problem::{Kind, Problem};
 use crate::record::{
     Column, DroppedChunks, HybridTime, Key, OpId, Row, Seen, SourceBatch, SourceTabletId, SourceTransactionId,
     StagedChunk, TableSchema,
@@ -36,6 +38,8 @@ pub struct Resume {
     pub stored: OpId,
     /// The highest position of its server that the log relies on. A server that takes over must have come as far.
     pub relied_on: OpId,
+    /// The last commit at or below `after`, where the log has recorded one.
+    pub last_commit: Option<crate::record::LastCommit>,
     /// The streams that records may name.
     pub streams: Vec<String>,
     pub terms: Terms,
@@ -74,11 +78,21 @@ pub enum SourceError {
     /// It may work again after a while: a server that is down, a slot in use, a password that is being changed. The text
     /// says what, where and how to mend it.
     #[error("{0}")]
-    Retry(String),
+    Retry(Problem),
     /// It will not work until somebody mends it: damage, a checkpoint that is gone, a missing publication. The stream
     /// stops by name; the text says what, where and how to mend it.
     #[error("{0}")]
-    Stop(String),
+    Stop(Problem),
+}
+
+impl SourceError {
+    #[must_use]
+    pub fn into_problem(self) -> Problem {
+        match self {
+            Self::Retry(problem) => problem.or_kind(Kind::SourceUnavailable),
+            Self::Stop(problem) => problem.or_kind(Kind::SourceError),
+        }
+    }
 }
 
 /// The catalog of tables, which the log keeps. A stream asks it before it yields the first write under a new shape.
@@ -96,9 +110,9 @@ pub trait Catalog: Send + Sync {
         &self,
         _table: &str,
         _end: Option<OpId>,
-        (cause, _asks): (&str, bool),
+        (cause, _asks): (&Problem, bool),
     ) -> Result<(), SourceError> {
-        Err(SourceError::Stop(cause.to_owned()))
+        Err(SourceError::Stop(cause.clone()))
     }
 }
 
@@ -243,7 +257,17 @@ pub trait Probe: Send + Sync {
     }
 
     /// Why an open stream brings nothing, if its server has not answered for a while.
-    fn silence(&self) -> Option<String> {
+    fn silence(&self) -> Option<Problem> {
+        None
+    }
+
+    /// For how long the server has had flushed changes that the stream has not read.
+    fn lag(&self) -> std::time::Duration {
+        std::time::Duration::ZERO
+    }
+
+    /// Its tables, if it is a PostgreSQL server.
+    fn tables(&self) -> Option<&dyn tables::SourceTables> {
         None
     }
 
@@ -324,7 +348,7 @@ pub trait Source: Probe {
 
     /// A snapshot of now. Its position lies above the end of everything that was prepared when it was asked for.
     async fn snapshot(&self) -> Result<Box<dyn SourceSnapshot>, SourceError> {
-        Err(SourceError::Stop(format!("{} has nothing to copy: its stream carries everything", self.name())))
+        Err(SourceError::Stop(format!("{} has nothing to copy: its stream carries everything", self.name()).into()))
     }
 
     /// The publication's tables as they are now, and a position that the server has flushed since; `None` for sources

@@ -264,13 +264,13 @@ pub struct StoredWal<'a> {
 /// # Errors
 /// [`TabletError::Refused`], which for these types does not happen.
 pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, TabletError> {
-    codec::encode(FORMAT_VERSION, value).map_err(|e| TabletError::Refused(format!("cannot be encoded: {e}")))
+    codec::encode(FORMAT_VERSION, value).map_err(|e| TabletError::Refused(format!("cannot be encoded: {e}").into()))
 }
 
 /// As [`encode`], behind what is there.
 pub fn encode_behind<T: Serialize>(value: &T, out: &mut Vec<u8>) -> Result<(), TabletError> {
     codec::encode_behind(FORMAT_VERSION, value, out)
-        .map_err(|e| TabletError::Refused(format!("cannot be encoded: {e}")))
+        .map_err(|e| TabletError::Refused(format!("cannot be encoded: {e}").into()))
 }
 
 /// Decodes a value that the tablet stored.
@@ -295,7 +295,7 @@ pub fn encode_row_behind(row: &Row, out: &mut Vec<u8>) -> Result<(), TabletError
 }
 
 fn payload_behind<T: Serialize>(value: &T, out: &mut Vec<u8>) -> Result<(), TabletError> {
-    codec::payload_behind(value, out).map_err(|e| TabletError::Refused(format!("cannot be encoded: {e}")))
+    codec::payload_behind(value, out).map_err(|e| TabletError::Refused(format!("cannot be encoded: {e}").into()))
 }
 
 /// A row from its bytes.

@@ -23,10 +23,12 @@ pub mod memory;
 pub mod pieces;
 pub mod positions;
 pub mod postgres;
+pub mod schema;
 pub mod server;
 pub mod store;
 
 pub use crate::coordinator::{Applied, Decided, ReadPoint, ReleaseId, TableSwitch, Work};
+use crate::problem::{Kind, Problem, Server};
 pub use crate::record::{Adopt, BranchWrites, ChunkBatch, Conflict, DropChunks, FillRequest, ProvisionalBatch};
 use crate::record::{
     Epoch, HybridTime, Key, LocalBatch, LogPosition, OpId, PackedRows, ReplicaTabletId, Row, Seen, SourceTabletId,
@@ -196,7 +198,7 @@ pub enum TabletError {
     ChunksLost(String),
     /// Determinate: the tablet can never do this (bound to another log, a malformed batch, an unknown table, …).
     #[error("the tablet refuses: {0}")]
-    Refused(String),
+    Refused(Problem),
     /// Determinate: a write of a decided transaction is refused where it is to go. It is tried again with the same batch, and
     /// goes through once the cause is mended, or the transaction is skipped because somebody said so.
     #[error("{0}")]
@@ -232,7 +234,7 @@ pub enum TabletError {
     },
     /// It may have happened and it may not; ask again with the same batch, which the marks make harmless.
     #[error("the tablet did not answer: {0}")]
-    Indeterminate(String),
+    Indeterminate(Problem),
     /// An I/O error or a failed barrier: final for the process that holds the tablet (rule "failed barrier").
     #[error("the tablet's storage failed: {0}")]
     Poisoned(String),
@@ -241,26 +243,44 @@ pub enum TabletError {
 /// A write that a replica refuses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RefusedWrite {
-    pub server: String,
     pub transaction: TransactionId,
     /// Where its decision stands.
     pub position: LogPosition,
     /// Table and key of the row; empty where no single row is refused.
     pub key: String,
-    pub statement: String,
-    /// What the server said.
-    pub message: String,
+    pub problem: Problem,
 }
 
 impl std::fmt::Display for RefusedWrite {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { server, transaction, key, statement, message, .. } = self;
-        let row = if key.is_empty() { String::new() } else { format!(", row {key}") };
-        write!(
-            f,
-            "{server} refuses transaction {transaction}{row}: {message}; fix the cause (`untorn retry` tries at once), or give \
-             the transaction up with `untorn skip {transaction}`; the statement: {statement}"
-        )
+        self.problem.fmt(f)
+    }
+}
+
+/// What a skipped transaction affects.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct SkipEffects {
+    /// The tables that it wrote to.
+    pub tables: Vec<String>,
+    /// Later transactions that wrote rows which it wrote.
+    pub dependents: Vec<TransactionId>,
+}
+
+impl TabletError {
+    /// The error of the tablet with this name, as status reports it.
+    #[must_use]
+    pub fn problem(&self, tablet: &str) -> Problem {
+        let tablet = Server::tablet(tablet);
+        match self {
+            Self::RefusedWrite(write) => write.problem.clone(),
+            Self::Refused(problem) if problem.server.is_some() => problem.clone(),
+            Self::Indeterminate(problem) if problem.server.is_some() => {
+                problem.clone().or_kind(Kind::ReplicaUnavailable)
+            }
+            Self::Indeterminate(_) => tablet.problem(Kind::ReplicaUnavailable, self.to_string()),
+            Self::Refused(problem) => problem.clone().at(&tablet),
+            _ => tablet.problem(Kind::Other, self.to_string()),
+        }
     }
 }
 
@@ -372,8 +392,8 @@ pub trait TabletLeader: Send + Sync {
 
     /// Gives up the transaction that [`TabletError::RefusedWrite`] named, with the next [`Self::apply`]; answers which of
     /// the transactions decided after it wrote rows that it wrote, as far as they were handed over.
-    async fn skip(&self, transaction: TransactionId) -> Result<Vec<TransactionId>, TabletError> {
-        Err(TabletError::Refused(format!("it refuses no transaction, and {transaction} is not to be skipped")))
+    async fn skip(&self, transaction: TransactionId) -> Result<SkipEffects, TabletError> {
+        Err(TabletError::Refused(format!("it refuses no transaction, and {transaction} is not to be skipped").into()))
     }
 
     /// Where the decisions on its releases are put; told by an owner before it announces itself. A tablet that makes visible
@@ -427,9 +447,13 @@ pub trait TabletLeader: Send + Sync {
         at: LogPosition,
         _keys: Option<&[Key]>,
     ) -> Result<Box<dyn TabletSnapshot>, TabletError> {
-        Err(TabletError::Refused(format!(
-            "table {} at {at}: it keeps versions, which are read page by page",
-            table.name
-        )))
+        Err(TabletError::Refused(
+            format!("table {} at {at}: it keeps versions, which are read page by page", table.name).into(),
+        ))
+    }
+
+    /// Its tables, if somebody else defines them: those of a PostgreSQL server.
+    fn schema(&self) -> Option<&dyn schema::ReplicaSchema> {
+        None
     }
 }

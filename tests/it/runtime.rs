@@ -309,7 +309,7 @@ async fn held_with(changed: StoreBatch) -> String {
     };
     let hold = timeout(PATIENCE, held).await.expect("it is told decisions");
     assert!(hold.stopped && hold.tablet == "replica-0", "{hold:?}");
-    hold.cause
+    hold.cause.to_string()
 }
 
 /// It comes back from an older copy of its folder, which knows as much of the log.

@@ -1,5 +1,5 @@
 # The database of this example is untorn's own tablet server; yours stands in its place, in templates/replica.yaml.
-image: untorn:0.1.0
+image: untorn:0.2.0
 storage: 50Gi
 
 # What the chart of untorn takes. Its templates add the container, its volumes and its claim to this chart's pods.

@@ -6,7 +6,8 @@ use crate::access::Keyring;
 use crate::applier::Host;
 use crate::config::CdcTabletConfig;
 use crate::coordinator::Coordinator;
-use crate::record::HybridTime;
+use crate::problem::Kind;
+use crate::record::{HybridTime, OpId};
 use crate::source::cdc::CdcSource;
 use crate::source::{Source, SourceError};
 use futures::future::join_all;
@@ -35,11 +36,15 @@ impl ServerAnswers {
             self.judge_sample(&key, &name, &sample, now);
             match sample.error {
                 None => self.servers.push(summary(&name, &sample, now)),
-                Some(error) => self.stops(&key, error, log.is_some()),
+                Some(error) => {
+                    let stream = log.and_then(|log| log.state().stream_named(&name));
+                    let is_new = stream.is_none_or(|stream| stream.checkpoint == OpId::ZERO) && !sample.serves_copies;
+                    self.stops(&key, error, log.is_some(), is_new);
+                }
             }
         }
         if let Some((_, cause)) = rehearsal.coordinator.lock().overdue() {
-            self.stops(KEY, SourceError::Stop(cause), true);
+            self.stops(KEY, SourceError::Stop(cause), true, false);
         }
         let is_read = |tablet: &String| {
             entries.iter().any(|entry| entry.tablet == *tablet)
@@ -101,23 +106,16 @@ impl ServerAnswers {
         }
     }
 
-    /// What would stop a stream, or have it wait. Its last clause is the remedy.
-    fn stops(&mut self, key: &str, error: SourceError, is_log_known: bool) {
-        let text = error.to_string();
-        let (what, remedy) = text.rsplit_once("; ").unwrap_or((&text, "fix the service"));
-        let what = what.trim_end_matches("; nothing of that answer was taken");
-        match error {
-            SourceError::Retry(_) if text.contains("certificate") => {
-                self.faults.push(
-                    &format!("{key}.tls"),
-                    what,
-                    "check `tls.ca`, and that the server's certificate has the URL's host",
-                );
-            }
-            SourceError::Retry(_) => {
+    /// What would stop a stream, or have it wait. `is_new`: the stream has taken nothing yet.
+    fn stops(&mut self, key: &str, error: SourceError, is_log_known: bool, is_new: bool) {
+        let problem = error.into_problem();
+        let (what, remedy) = (problem.what(), problem.remedy.as_deref().unwrap_or("fix the service"));
+        match problem.kind {
+            Kind::SourceCertificate => self.faults.push(&format!("{key}.tls"), what, remedy),
+            Kind::SourceUnavailable => {
                 self.faults.push(&format!("{key}.url"), what, "start the server, or correct the URL")
             }
-            SourceError::Stop(_) if text.contains("is gone from") && text.contains("after 0.0") => {
+            Kind::CheckpointLost if is_new => {
                 let list = if is_log_known { &mut self.faults } else { &mut self.warnings };
                 list.push(
                     key,
@@ -125,7 +123,7 @@ impl ServerAnswers {
                     "let the service serve Subscribe and GetRows",
                 );
             }
-            SourceError::Stop(_) => self.faults.push(key, what, remedy),
+            _ => self.faults.push(key, what, remedy),
         }
     }
 }

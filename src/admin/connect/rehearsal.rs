@@ -45,13 +45,13 @@ pub(super) struct Rehearsal {
 
 fn refused(refused: Refused) -> SourceError {
     SourceError::Stop(match refused {
-        Refused::Disputed(cause, dispute) => format!("{cause} (at {}); fix the service", dispute.at),
-        other => other.to_string(),
+        Refused::Disputed(cause, dispute) => format!("{cause} (at {}); fix the service", dispute.at).into(),
+        other => other.to_string().into(),
     })
 }
 
 async fn in_time<T>(name: &str, work: impl Future<Output = Result<T, SourceError>>) -> Result<T, SourceError> {
-    let late = |_| Err(SourceError::Retry(format!("stream {name}: the CDC service does not answer; start it")));
+    let late = |_| Err(SourceError::Retry(format!("stream {name}: the CDC service does not answer; start it").into()));
     timeout_at(Instant::now() + PATIENCE, work).await.unwrap_or_else(late)
 }
 

@@ -1,6 +1,7 @@
 //! The transaction leader as pullers see it: in this process, or over gRPC.
 
 use crate::coordinator::{CommitOrder, Noted, Notice, PublishedTable, Report, Spoken, TabletMap, Terms};
+use crate::problem::Problem;
 use crate::proto::transaction::TransactionRecord;
 use crate::record::{
     Column, Epoch, HybridTime, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId, TableId, TableSchema,
@@ -43,7 +44,7 @@ pub struct OpenStreamRequest {
     pub held: Option<Epoch>,
     /// The slot that is there before this process has asked for one, or why that cannot be known now. One that the log
     /// never asked for may be another untorn's: it is neither read nor dropped.
-    pub found: Result<Option<String>, String>,
+    pub found: Result<Option<String>, Problem>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -84,7 +85,7 @@ pub struct LeftOut {
     /// The end of their transaction; `None` where it is only prepared.
     pub end: Option<OpId>,
     /// Why they cannot be told.
-    pub cause: String,
+    pub cause: Problem,
     /// A copy is asked for, unless there is one that has them.
     pub asks: bool,
 }
@@ -112,11 +113,11 @@ pub enum LeaderError {
     Fenced(String),
     /// The report says what cannot be true: the stream stops by name until somebody mends it.
     #[error("{0}")]
-    Stop(String),
+    Stop(Problem),
     /// The stream stands still until something outside of it is mended: a replica tablet refuses what it carried, or its
     /// slot is another's. Ask again soon.
     #[error("{0}")]
-    Refused(String),
+    Refused(Problem),
     /// The leader cannot be reached, or does not know yet; open the stream again.
     #[error("the transaction leader is unavailable: {0}")]
     Unavailable(String),
@@ -166,9 +167,9 @@ pub trait TransactionLeader: Send + Sync {
 
     /// A replica tablet lacks a row that the stream changes: its table is copied again, once the answer is here.
     async fn lacks_row(&self, _stream: SourceTabletId, table: TableId) -> Result<(), LeaderError> {
-        Err(LeaderError::Stop(format!(
-            "a row of table {table} is missing, and this transaction leader has no copies made"
-        )))
+        Err(LeaderError::Stop(
+            format!("a row of table {table} is missing, and this transaction leader has no copies made").into(),
+        ))
     }
 
     /// What a CDC service said beside its records; answers once the log has it.
@@ -214,12 +215,12 @@ pub enum StreamState {
     /// Set by the puller while records come.
     Running,
     /// Set by the puller while it tries to connect again.
-    Waiting { cause: String },
+    Waiting { cause: Problem },
     /// Set by the puller while a replica tablet does not take its writes, or while it runs too far ahead.
     BackPressure {
         /// The name of the replica tablet, or of the stream that is behind.
         tablet: String,
     },
     /// Set by the puller when somebody must mend it; it stays so until then.
-    Stopped { cause: String },
+    Stopped { cause: Problem },
 }

@@ -5,9 +5,11 @@ use super::contract::{
     StreamState,
 };
 use crate::applier::local::LocalCommand;
+use crate::coordinator::Promise;
 use crate::coordinator::{
     Applied, Coordinator, Fence, GivenUp, Noted, Notice, PublishedTable, ReleaseId, Report, Spoken,
 };
+use crate::problem::Problem;
 use crate::record::{
     Column, Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId, TableId,
     TableSchema, TransactionId,
@@ -82,6 +84,8 @@ pub(crate) enum LeaderCommand {
         transaction: String,
         reply: Reply<Option<GivenUp>>,
     },
+    /// Changes the machine. The answer is sent once that is durable.
+    Update(Box<dyn FnOnce(&mut Coordinator, HybridTime) -> Promise<Box<dyn FnOnce() + Send>> + Send>),
     /// Answered with the tables asked for, by stream and name, or why there are none.
     Recopy {
         stream: Option<String>,
@@ -112,7 +116,7 @@ pub(crate) enum LeaderCommand {
         tablet: ReplicaTabletId,
         position: LogPosition,
         transaction: Option<TransactionId>,
-        cause: String,
+        cause: Problem,
     },
     /// Every server of a replica tablet has prepared a release.
     Prepared {
@@ -158,9 +162,23 @@ impl LeaderHandle {
         tablet: ReplicaTabletId,
         position: LogPosition,
         transaction: Option<TransactionId>,
-        cause: String,
+        cause: Problem,
     ) {
         self.send(LeaderCommand::Refused { tablet, position, transaction, cause }).await;
+    }
+
+    /// Changes the machine between two commands, and returns the answer once the change is durable.
+    pub(crate) async fn update<T: Send + 'static>(
+        &self,
+        update: impl FnOnce(&mut Coordinator, HybridTime) -> Promise<T> + Send + 'static,
+    ) -> Result<T, LeaderError> {
+        self.ask(|reply| {
+            LeaderCommand::Update(Box::new(move |coordinator, now| {
+                let Promise { after, value } = update(coordinator, now);
+                Promise { after, value: Box::new(move || drop(reply.send(Ok(value)))) }
+            }))
+        })
+        .await
     }
 
     /// Asks the machine, between two commands.

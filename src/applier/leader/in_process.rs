@@ -130,8 +130,8 @@ impl From<Refused> for LeaderError {
         match refused {
             Refused::OutOfOrder { held, follows } => Self::OutOfOrder { held, follows },
             Refused::Fenced { .. } => Self::Fenced(refused.to_string()),
-            Refused::Damage(cause) | Refused::Disputed(cause, _) => Self::Stop(cause),
-            Refused::ForeignSlot(_) => Self::Refused(refused.to_string()),
+            Refused::Damage(cause) | Refused::Disputed(cause, _) => Self::Stop(cause.into()),
+            Refused::ForeignSlot(_) => Self::Refused(refused.to_string().into()),
             Refused::UnknownStream(_) | Refused::AskedAgain(_) | Refused::StillCopied(_) => {
                 Self::Unavailable(refused.to_string())
             }

@@ -25,5 +25,5 @@ impl Releases for LeaderHandle {
 
 /// Whether it was decided is known once the log is read again.
 fn unknown(error: LeaderError) -> TabletError {
-    TabletError::Indeterminate(format!("the decision on a release: {error}"))
+    TabletError::Indeterminate(format!("the decision on a release: {error}").into())
 }

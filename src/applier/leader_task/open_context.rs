@@ -37,6 +37,7 @@ impl OpenContext {
                 identity: opening.identity,
                 after: opening.checkpoint,
                 relied_on: opening.relied_on,
+                last_commit: opening.last_commit,
                 open_branches: open_branches.collect(),
                 terms: opening.terms,
                 ..Resume::default()

@@ -92,7 +92,7 @@ impl LocalLeader {
         let leader = LeaderHandle::new(sender);
         let mut executors = JoinSet::new();
         let mut queues = BTreeMap::new();
-        let mapped = tablets.of(coordinator.map()).map_err(StartError::Configuration)?;
+        let mapped = tablets.of(coordinator.map()).map_err(|problem| StartError::Configuration(problem.to_string()))?;
         let book = LocalBook::open(local_settings, coordinator.state(), &log_id, &host.clock);
         let book = Arc::new(
             book.map_err(|error| StartError::Configuration(format!("{error}; run the newer untorn that made it")))?,
@@ -140,7 +140,7 @@ impl LocalLeader {
         };
         let mut task = JoinSet::new();
         task.spawn(driver.run());
-        let reader = Reader { shown: read_state, tablets: tablets.clone() };
+        let reader = Reader { shown: read_state, tablets: tablets.clone(), queues: all_queues[..].into() };
         let view = LeaderView {
             local: LocalTables::new(book, leader.clone(), reader.clone(), router, mapped),
             leader,

@@ -16,10 +16,11 @@ use crate::applier::leader::{LeaderCommand, Reply};
 use crate::applier::local::LocalBook;
 use crate::applier::read_state::{FinishedCounts, PullerStates, ReadState};
 use crate::applier::tablets::ApplyQueue;
-use crate::coordinator::{CommitOrder, Coordinator, Decided, Output, Promise, Refused, Report, Work};
+use crate::coordinator::{CommitOrder, Coordinator, Decided, MarkerFault, Output, Promise, Refused, Report, Work};
 use crate::limits::{COUNTED_TRANSACTIONS, TICK_MS};
 use crate::metrics::{CAUSE, STATUS, STREAM, TRANSACTIONS_FINISHED, WAITED};
 use crate::planted::{Bug, planted};
+use crate::problem::Problem;
 use crate::record::{Epoch, HybridTime, LogPosition, ReplicaTabletId, SourceTabletId, SourceTransactionId};
 use crate::txn_log::Snapshot;
 use ::metrics::counter;
@@ -126,6 +127,9 @@ impl LeaderTask {
         }
         while let Some((fault, what)) = self.coordinator.poll_marker_fault() {
             self.marker_faults.tell(fault, &what);
+            if fault == MarkerFault::Ignored && self.pullers.borrow().ignored_markers.is_none() {
+                self.pullers.send_modify(|pullers| pullers.ignored_markers = Some(what));
+            }
         }
         while let Some(output) = self.coordinator.poll_output() {
             self.run_output(output);
@@ -242,6 +246,7 @@ impl LeaderTask {
             StreamState::Stopped { cause } => Some(cause.clone()),
             _ => None,
         };
+        cause.iter().for_each(|problem| self.coordinator.handle_stream_problem(now, stream, problem));
         self.coordinator.handle_stream_stopped(stream, cause);
         self.pullers.send_if_modified(|pullers| {
             pullers.record_state(stream, &state, now);
@@ -318,13 +323,12 @@ impl LeaderTask {
         let LeftOut { table, end, asks, .. } = &left_out;
         let promised = self.coordinator.handle_left_out(now, (puller.stream, puller.epoch), *end, table, *asks);
         if promised.is_ok() && *asks {
-            warn!(cause = left_out.cause, "changes of a table are left out until its copy");
+            warn!(cause = %left_out.cause, "changes of a table are left out until its copy");
         }
-        let promised = promised.map_err(|refused| match refused {
-            Refused::Damage(_) => Refused::Damage(left_out.cause),
-            other => other,
-        });
-        self.reply_when_durable(promised, reply, |()| ());
+        match promised {
+            Err(Refused::Damage(_)) => drop(reply.send(Err(LeaderError::Stop(left_out.cause)))),
+            promised => self.reply_when_durable(promised, reply, |()| ()),
+        }
     }
 
     /// Whether the slot that was found for a stream may be this log's. A stream that nobody has taken yet shows why not.
@@ -332,16 +336,16 @@ impl LeaderTask {
         &mut self,
         now: HybridTime,
         name: &str,
-        found: Result<Option<String>, String>,
+        found: Result<Option<String>, Problem>,
     ) -> Result<(), LeaderError> {
         let (error, state) = match found {
             Ok(None) => return Ok(()),
             Ok(Some(found)) => {
-                let Err(refused) = self.coordinator.owns_slot(name, &found) else { return Ok(()) };
-                (LeaderError::from(refused.clone()), StreamState::Stopped { cause: refused.to_string() })
+                let Err(Refused::ForeignSlot(slot)) = self.coordinator.owns_slot(name, &found) else { return Ok(()) };
+                (LeaderError::Stop(slot.problem()), StreamState::Stopped { cause: slot.problem() })
             }
             Err(_) if self.coordinator.may_have_slot(name) => return Ok(()),
-            Err(cause) => (LeaderError::Unavailable(cause.clone()), StreamState::Waiting { cause }),
+            Err(cause) => (LeaderError::Unavailable(cause.to_string()), StreamState::Waiting { cause }),
         };
         if let Some((stream, puller)) = self.coordinator.state().stream_named(name).map(|s| (s.stream, s.puller)) {
             self.on_puller_state(now, stream, puller, state).ok();
@@ -440,7 +444,7 @@ impl LeaderTask {
             LeaderCommand::Local(command) => self.handle_local(command),
             LeaderCommand::Table { name, columns, spoken, reply } => {
                 if let Some(cause) = self.coordinator.is_in_local_schema(&name) {
-                    return drop(reply.send(Err(LeaderError::Refused(cause))));
+                    return drop(reply.send(Err(LeaderError::Refused(cause.into()))));
                 }
                 let promise = self.coordinator.handle_table(now, &name, columns, spoken);
                 if promise.after <= self.coordinator.durable() {
@@ -455,6 +459,9 @@ impl LeaderTask {
             }
             LeaderCommand::Published { puller: PullerId { stream, epoch }, flushed, tables, reply } => {
                 let promised = self.coordinator.handle_published(now, stream, epoch, flushed, &tables);
+                if promised.is_ok() {
+                    self.pullers.send_modify(|pullers| _ = pullers.published.insert(stream, now));
+                }
                 self.reply_when_durable(promised, reply, |tables| tables);
             }
             LeaderCommand::CopyBegun { puller: PullerId { stream, epoch }, tables, reply } => {
@@ -471,7 +478,17 @@ impl LeaderTask {
                 let promise = self.coordinator.handle_lacks_row(now, stream, table);
                 self.reply_when_durable(Ok(promise), reply, |position| position);
             }
+            LeaderCommand::Update(update) => {
+                let Promise { after, value } = update(&mut self.coordinator, now);
+                self.when_durable(after, value);
+            }
             LeaderCommand::Recopy { stream, table, reply } => {
+                // The machine takes a stream that is being opened again for one that runs.
+                for (stream, state) in &self.pullers.borrow().states {
+                    if let StreamState::Stopped { cause } = state {
+                        self.coordinator.handle_stream_stopped(*stream, Some(cause.clone()));
+                    }
+                }
                 match self.coordinator.handle_recopy(now, stream.as_deref(), table.as_deref()) {
                     Ok(promise) => self.reply_when_durable(Ok(promise), reply, Ok),
                     Err(refusal) => {

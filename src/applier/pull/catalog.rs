@@ -2,6 +2,7 @@
 
 use crate::applier::leader::{LeaderError, LeftOut, PullerId, TransactionLeader};
 use crate::coordinator::Spoken;
+use crate::problem::Problem;
 use crate::record::{Column, OpId, TableSchema};
 use crate::source::{Catalog, SourceError};
 use async_trait::async_trait;
@@ -23,15 +24,20 @@ impl Catalog for LeaderCatalog {
     ) -> Result<TableSchema, SourceError> {
         self.leader.table(self.puller.stream, name, columns, spoken).await.map_err(|error| match error {
             LeaderError::Stop(cause) => SourceError::Stop(cause),
-            other => SourceError::Retry(other.to_string()),
+            other => SourceError::Retry(other.to_string().into()),
         })
     }
 
-    async fn leave_out(&self, table: &str, end: Option<OpId>, (cause, asks): (&str, bool)) -> Result<(), SourceError> {
-        let left_out = LeftOut { table: table.to_owned(), end, cause: cause.to_owned(), asks };
+    async fn leave_out(
+        &self,
+        table: &str,
+        end: Option<OpId>,
+        (cause, asks): (&Problem, bool),
+    ) -> Result<(), SourceError> {
+        let left_out = LeftOut { table: table.to_owned(), end, cause: cause.clone(), asks };
         self.leader.leave_out(self.puller, left_out).await.map_err(|error| match error {
             LeaderError::Stop(cause) => SourceError::Stop(cause),
-            other => SourceError::Retry(other.to_string()),
+            other => SourceError::Retry(other.to_string().into()),
         })
     }
 }

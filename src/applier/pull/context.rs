@@ -73,6 +73,10 @@ impl StreamContext {
         note(&mut self.progress.lock());
     }
 
+    pub(crate) fn note_publication_read(&self, at: HybridTime) {
+        self.update_progress(|progress| (progress.publication_read_at, progress.publication_error) = (Some(at), None));
+    }
+
     /// The copies on their way, to be looked at or changed.
     pub(crate) fn copy_progress(&self) -> CopyProgressGuard<'_> {
         CopyProgressGuard(self.progress.lock())

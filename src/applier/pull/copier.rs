@@ -6,6 +6,7 @@ use super::catalog::LeaderCatalog;
 use super::context::StreamContext;
 use super::puller::{Puller, drain_requested};
 use crate::applier::exit::{ExitReason, SessionError};
+use crate::applier::host::Clock;
 use crate::applier::leader::{CopyFinished, LeaderError, PullerId, StreamOpened, TransactionLeader};
 use crate::applier::tablets::{Tablet, Tablets};
 use crate::coordinator::{CommitOrder, Notice, StreamPhase, Terms};
@@ -15,6 +16,7 @@ use crate::limits::{
 };
 use crate::metrics::{STREAM, STREAM_COPIED_ROWS};
 use crate::planted::{Bug, planted};
+use crate::problem::Problem;
 use crate::record::{HybridTime, Key, OpId, Row, SourceTabletId, TableSchema};
 use crate::router::Router;
 use crate::source::{CopyReader, SourceError, SourceSnapshot};
@@ -45,6 +47,7 @@ pub(crate) struct Copier {
     tablets: Tablets,
     options: CopyOptions,
     draining: watch::Receiver<bool>,
+    clock: Clock,
 }
 
 /// Rows of a table, and about how many bytes they took on the way; `None` after the last.
@@ -73,8 +76,8 @@ struct SnapshotCopy<'a> {
 
 impl Copier {
     pub(crate) fn beside(puller: &Puller, options: CopyOptions) -> Self {
-        let Puller { context, leader, tablets, draining, .. } = puller.clone();
-        Self { context, leader, tablets, options, draining }
+        let Puller { context, leader, tablets, draining, clock, .. } = puller.clone();
+        Self { context, leader, tablets, options, draining, clock }
     }
 
     /// Copies what is asked for until it is told to drain, or the applier must end.
@@ -113,7 +116,7 @@ impl Copier {
     }
 
     /// Says why tables are copied again, if that is news.
-    fn log_cause(&self, cause: Option<String>) {
+    fn log_cause(&self, cause: Option<Problem>) {
         let mut progress = self.context.copy_progress();
         if let Some(cause) = cause.as_ref().filter(|_| progress.cause != cause) {
             warn!(stream = %self.context.name, %cause, "a copy was interrupted, and starts again");
@@ -136,6 +139,7 @@ impl Copier {
         if opened.commit_order == CommitOrder::CommonClock {
             return self.copy_at_named_time(opened).await;
         }
+        let read_at = self.clock.now();
         let published = match self.context.source.publication().await {
             Ok(Some(published)) => published,
             Ok(None) => return Ok(NextRound::Never),
@@ -144,6 +148,7 @@ impl Copier {
             Err(error) => {
                 // The stream's own connection says the same, louder.
                 debug!(stream = %self.context.name, %error, "the publication could not be looked at");
+                self.context.update_progress(|progress| progress.publication_error = Some(error.into_problem()));
                 return Ok(NextRound::Later);
             }
         };
@@ -153,6 +158,7 @@ impl Copier {
             async move { leader.published(puller, flushed, tables).await }.boxed()
         });
         let wanted = wanted.await?;
+        self.context.note_publication_read(read_at);
         if wanted.is_empty() {
             return Ok(NextRound::Later);
         }
@@ -199,14 +205,14 @@ impl Copier {
         loop {
             let Some(opened) = self.context.opened() else {
                 if self.context.is_elsewhere() {
-                    return Err(SessionError::Fenced("another process pulls the stream now".to_owned()));
+                    return Err(SessionError::Fenced("another process pulls the stream now".to_owned().into()));
                 }
                 // It is being opened again.
                 sleep(Duration::from_millis(RETRY_FIRST_MS)).await;
                 continue;
             };
             if opened.stream != stream {
-                return Err(SessionError::Retry("the stream has joined again since".to_owned()));
+                return Err(SessionError::Retry("the stream has joined again since".to_owned().into()));
             }
             let puller = PullerId { stream: opened.stream, epoch: opened.puller };
             match tell(Arc::clone(&self.leader), puller).await {

@@ -2,6 +2,7 @@
 
 use crate::applier::leader::StreamState;
 use crate::limits::COPY_SAID_EVERY_MS;
+use crate::problem::Problem;
 use crate::record::{Epoch, HybridTime, OpId, SourceBatch};
 use parking_lot::MutexGuard;
 use std::collections::BTreeMap;
@@ -30,6 +31,10 @@ pub struct StreamProgress {
     pub records: u64,
     /// Bytes of WAL that its server kept for it when it was asked last, where it has any.
     pub wal_retained: Option<u64>,
+    /// When the last reading of its publication began that the leader has acted on.
+    pub publication_read_at: Option<HybridTime>,
+    /// Why the reading after that one failed.
+    pub publication_error: Option<Problem>,
     /// The copies on their way.
     pub copy: CopyProgress,
 }
@@ -56,7 +61,7 @@ pub struct CopyProgress {
     /// Rows a second over the last few seconds.
     pub rate: u64,
     /// Why the last attempt was cut off.
-    pub cause: Option<String>,
+    pub cause: Option<Problem>,
     /// The tables that it did not copy.
     pub cut_off: Vec<String>,
     /// Rows since the rate was last looked at, and when that was.

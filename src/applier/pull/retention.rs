@@ -1,29 +1,27 @@
 //! Watches what each stream's slot holds back at its server: gauges, and warnings before it ends badly.
 
 use super::context::StreamContext;
-use crate::flow::{Forecast, Retention, Warning};
+use crate::flow::{Forecast, Warning};
 use crate::limits::RETENTION_EVERY;
-use crate::metrics::{SOURCE_PREPARED_OLDEST, SOURCE_WAL_RETAINED, SOURCE_WAL_SAFE, STREAM};
+use crate::metrics::{SOURCE_PREPARED_OLDEST, SOURCE_WAL_RETAINED, SOURCE_WAL_SAFE, STREAM, WITHDRAWN};
 use ::metrics::gauge;
 use tokio::time::Instant;
 use tracing::warn;
 
-/// Resets a stream's gauges when its puller ends: a daemon that stands by must raise no alarm by its last numbers.
+/// A stream's gauges, which are withdrawn when its server does not answer or its puller ends.
 struct Gauged<'a>(&'a str);
 
 impl Gauged<'_> {
-    fn set(&self, seen: &Retention) {
-        let name = || self.0.to_owned();
-        gauge!(SOURCE_WAL_RETAINED, STREAM => name()).set(seen.retained as f64);
-        // Where there is no limit the number is infinite, so that one rule for alarms fits all.
-        gauge!(SOURCE_WAL_SAFE, STREAM => name()).set(seen.safe.map_or(f64::INFINITY, |safe| safe as f64));
-        gauge!(SOURCE_PREPARED_OLDEST, STREAM => name()).set(seen.prepared_oldest_seconds);
+    fn set(&self, values: [f64; 3]) {
+        for (name, value) in [SOURCE_WAL_RETAINED, SOURCE_WAL_SAFE, SOURCE_PREPARED_OLDEST].into_iter().zip(values) {
+            gauge!(name, STREAM => self.0.to_owned()).set(value);
+        }
     }
 }
 
 impl Drop for Gauged<'_> {
     fn drop(&mut self) {
-        self.set(&Retention { retained: 0, safe: None, prepared_oldest_seconds: 0.0 });
+        self.set([WITHDRAWN; 3]);
     }
 }
 
@@ -34,9 +32,17 @@ pub(crate) async fn watch(context: &StreamContext) {
         // The puller says what ails a server that does not answer.
         if let Ok(Some(seen)) = context.source.retention().await {
             context.update_progress(|progress| progress.wal_retained = Some(seen.retained));
-            gauged.get_or_insert_with(|| Gauged(&context.name)).set(&seen);
+            // Where there is no limit the number is infinite, so that one rule for alarms fits all.
+            let safe = seen.safe.map_or(f64::INFINITY, |safe| safe as f64);
+            gauged.get_or_insert_with(|| Gauged(&context.name)).set([
+                seen.retained as f64,
+                safe,
+                seen.prepared_oldest_seconds,
+            ]);
             let now = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
             forecast.observe(now, &seen).into_iter().for_each(|warning| log_warning(&context.name, warning));
+        } else if gauged.take().is_some() {
+            context.update_progress(|progress| progress.wal_retained = None);
         }
         tokio::time::sleep(RETENTION_EVERY).await;
     }

@@ -15,7 +15,7 @@ use crate::limits::{PULLER_SAYS_EVERY_MS, RAN_WELL_MS, RETRY_FIRST_MS, RETRY_LAS
 use crate::metrics::{STREAM, STREAM_RECONNECTS};
 use crate::record::{Epoch, OpId, ReplicaTabletId, SourceTabletId};
 use crate::source::postgres::decoding::frame::lsn;
-use crate::source::{NewSlot, Resume, SlotCreationGuard, SlotHolder};
+use crate::source::{NewSlot, Resume, SlotCreationGuard, SlotHolder, SourceError};
 use ::metrics::counter;
 use futures::future::try_join_all;
 use std::convert::Infallible;
@@ -111,7 +111,7 @@ impl Puller {
                 (Some((stream, _)), false) => match self.leader.lacks_row(stream, table).await {
                     Err(LeaderError::Stop(_)) => stopped(cause),
                     _ => {
-                        let cause = format!("{cause}: the table is copied again");
+                        let cause = cause.with_remedy("the table is copied again");
                         (StreamState::Waiting { cause }, backoff.next_wait())
                     }
                 },
@@ -225,7 +225,7 @@ impl Puller {
     async fn stand_by(&self, opened: &StreamOpened, asks_every: Duration) -> Result<SessionEnd, SessionError> {
         loop {
             let state = match &self.context.terms.borrow().phase {
-                StreamPhase::Awaits(cause) => StreamState::Waiting { cause: cause.clone() },
+                StreamPhase::Awaits(cause) => StreamState::Waiting { cause: cause.clone().into() },
                 StreamPhase::Finished => StreamState::NotPolled,
                 _ => return Ok(SessionEnd::Again),
             };
@@ -280,7 +280,7 @@ impl Puller {
     async fn take(&self, held: Option<Epoch>) -> Result<StreamOpened, SessionError> {
         let found = match held {
             Some(_) => Ok(None),
-            None => self.context.source.found_slot().await.map_err(|error| error.to_string()),
+            None => self.context.source.found_slot().await.map_err(SourceError::into_problem),
         };
         let opened = self
             .leader

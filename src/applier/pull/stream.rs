@@ -178,7 +178,8 @@ impl<'a> Pull<'a> {
 
     /// A report is durable in the log: the source may forget what it covers.
     fn on_reported(&mut self, reported: Reported) -> Result<(), SessionError> {
-        self.held.give_back(self.window.reported(reported.checkpoint).map_err(SessionError::Retry)?);
+        self.held
+            .give_back(self.window.reported(reported.checkpoint).map_err(|cause| SessionError::Retry(cause.into()))?);
         self.stream.acknowledge(reported.acknowledge);
         self.note_positions();
         Ok(())
@@ -213,7 +214,7 @@ impl<'a> Pull<'a> {
                 let bytes = chunk.bytes;
                 self.held.take(bytes);
                 self.pacing.took(bytes);
-                Some(ToStage::Chunk(self.router.chunk(chunk).map_err(SessionError::Stop)?, bytes))
+                Some(ToStage::Chunk(self.router.chunk(chunk).map_err(|cause| SessionError::Stop(cause.into()))?, bytes))
             }
             StreamEvent::Dropped(dropped) => Some(ToStage::Dropped(self.router.dropped(dropped))),
             StreamEvent::Notice(notice) => return Ok(Some(notice)),

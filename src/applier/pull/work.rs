@@ -200,5 +200,5 @@ fn drop_staged(
 
 fn find(tablets: &[Tablet], id: ReplicaTabletId) -> Result<&Tablet, SessionError> {
     let found = tablets.iter().find(|tablet| tablet.id == id);
-    found.ok_or_else(|| SessionError::Retry(format!("the map does not name replica tablet {id}")))
+    found.ok_or_else(|| SessionError::Retry(format!("the map does not name replica tablet {id}").into()))
 }

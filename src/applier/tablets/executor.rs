@@ -9,6 +9,7 @@ use crate::flow::Backoff;
 use crate::limits::{ANNOUNCE_AGAIN_MS, RETRY_FIRST_MS, RETRY_LAST_MS, SYNC_AFTER_MS, SYNC_AT_LEAST_EVERY_MS};
 use crate::metrics::COMMIT_TO_VISIBLE;
 use crate::planted::{Bug, planted};
+use crate::problem::{Problem, Server};
 use crate::record::{Epoch, LogPosition, OpId, SourceTabletId, TableId, TransactionId};
 use crate::tablet::{Applied, ApplyBatch, TabletError};
 use ::metrics::histogram;
@@ -178,15 +179,17 @@ impl Executor {
             {
                 self.search_through = through;
             }
-            Err(error @ TabletError::Refused(_)) => return Err(self.refuse(through, None, error.to_string()).await),
+            Err(error @ TabletError::Refused(_)) => {
+                return Err(self.refuse(through, None, error.problem(&self.tablet.name)).await);
+            }
             Err(TabletError::LacksRow { stream, table, key }) => {
                 if let Some(cause) = self.without_copy(stream, table, &key).await? {
-                    return Err(self.refuse(through, None, cause).await);
+                    return Err(self.refuse(through, None, cause.into()).await);
                 }
                 self.await_copy(stream, table, &key).await?;
             }
             Err(TabletError::RefusedWrite(write)) => {
-                let refused = self.refuse(write.position, Some(write.transaction), write.to_string()).await;
+                let refused = self.refuse(write.position, Some(write.transaction), write.problem.clone()).await;
                 self.queue.refuse(*write);
                 return Err(refused);
             }
@@ -218,18 +221,21 @@ impl Executor {
                 )
             })
         });
-        asked.await.map_err(|error| SessionError::Retry(error.to_string()))
+        asked.await.map_err(|error| SessionError::Retry(error.to_string().into()))
     }
 
     /// A changed row is not at the tablet: its table is copied again, and may lack rows until then.
     async fn await_copy(&mut self, stream: SourceTabletId, table: TableId, key: &str) -> Result<(), SessionError> {
         let asked = self.leader.ask(|reply| LeaderCommand::LacksRow { stream, table, reply }).await;
-        let until = asked.map_err(|error| SessionError::Retry(error.to_string()))?;
+        let until = asked.map_err(|error| SessionError::Retry(error.to_string().into()))?;
         if self.awaited.contains(&(table, stream, until)) {
-            return Err(SessionError::Stop(format!(
-                "replica tablet {}: the row {key} of table {table} is not here, and its copy does not bring it",
-                self.tablet.name
-            )));
+            return Err(SessionError::Stop(
+                format!(
+                    "replica tablet {}: the row {key} of table {table} is not here, and its copy does not bring it",
+                    self.tablet.name
+                )
+                .into(),
+            ));
         }
         warn!(tablet = %self.tablet.name, %stream, %table, key, "a changed row is not here: its table is copied again");
         self.awaited.push((table, stream, until));
@@ -278,7 +284,7 @@ impl Executor {
             let state = coordinator.state();
             (state.stored_at(tablet), state.position)
         });
-        let (stored, end) = look.await.map_err(|error| SessionError::Retry(error.to_string()))?;
+        let (stored, end) = look.await.map_err(|error| SessionError::Retry(error.to_string().into()))?;
         let announced = self.tablet.leader.announce(&self.log_id, self.tablet.id, self.owner).await;
         let announced = announced.map_err(|error| self.session_error(&error))?;
         let end = self.inherited.unwrap_or(end);
@@ -288,7 +294,7 @@ impl Executor {
                 "replica tablet {} has heard the log up to {}, and the log ends at {end}: it is an older copy; bring the newest \
                  one back, or set up the replica again from a new copy",
                 self.tablet.name, announced.heard
-            )));
+            ).into()));
         }
         self.inherited = None;
         for (name, stream, logged) in stored {
@@ -320,18 +326,17 @@ impl Executor {
         if held >= self.applied {
             return Ok(());
         }
-        Err(SessionError::Stop(format!(
-            "replica tablet {} holds the log up to {held} only, but had durably applied it up to {}: it lost \
-             acknowledged writes; bring its folder back, or set up the replica again from a new copy",
-            self.tablet.name, self.applied
-        )))
+        Err(self
+            .tablet
+            .lost(format!("it holds the log up to {held} only, but had durably applied it up to {}", self.applied)))
     }
 
     /// The tablet refuses an entry's decisions, or one transaction of it.
-    async fn refuse(&mut self, at: LogPosition, transaction: Option<TransactionId>, cause: String) -> SessionError {
+    async fn refuse(&mut self, at: LogPosition, transaction: Option<TransactionId>, cause: Problem) -> SessionError {
+        let cause = cause.at(&Server::tablet(&self.tablet.name));
         self.refused = Some(at);
         self.leader.refused(self.tablet.id, at, transaction, cause.clone()).await;
-        SessionError::StandStill(format!("replica tablet {}: {cause}", self.tablet.name))
+        SessionError::StandStill(cause)
     }
 
     /// What an error means for this owner: a tablet that has seen a higher epoch ends it.

@@ -1,6 +1,7 @@
 //! Decisions on their way from the transaction leader to one replica tablet.
 
 use crate::coordinator::{Decided, ReadPoint};
+use crate::problem::Problem;
 use crate::record::LogPosition;
 use crate::tablet::RefusedWrite;
 use parking_lot::Mutex;
@@ -25,7 +26,7 @@ pub(crate) struct ApplyQueue {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Hold {
     pub tablet: String,
-    pub cause: String,
+    pub cause: Problem,
     /// It takes nothing at all until somebody mends it. Where it refuses a decision, the leader knows which streams stop.
     pub stopped: bool,
     /// The write that it refuses, if that is it.
@@ -96,7 +97,7 @@ impl ApplyQueue {
     }
 
     /// Says why the tablet does not take decisions, or that it does; whether that is news.
-    pub(crate) fn hold(&self, tablet: &str, trouble: Option<(String, bool)>) -> bool {
+    pub(crate) fn hold(&self, tablet: &str, trouble: Option<(Problem, bool)>) -> bool {
         let refused = self.refused.lock().take();
         let hold = trouble.map(|(cause, stopped)| Hold { tablet: tablet.to_owned(), cause, stopped, refused });
         self.held.send_if_modified(|held| {

@@ -2,6 +2,7 @@
 
 use crate::applier::exit::SessionError;
 use crate::coordinator::TabletMap;
+use crate::problem::{Kind, Problem, Server};
 use crate::record::{OpId, ReplicaTabletId, SourceTabletId};
 use crate::tablet::{TabletError, TabletLeader};
 use std::sync::Arc;
@@ -60,7 +61,7 @@ impl Tablets {
     ///
     /// # Errors
     /// The map names a tablet that the configuration does not.
-    pub(crate) fn of(&self, map: &TabletMap) -> Result<Vec<Tablet>, String> {
+    pub(crate) fn of(&self, map: &TabletMap) -> Result<Vec<Tablet>, Problem> {
         let tablets = map.tablets.iter().map(|mapped| {
             let named = self.named.iter().find(|named| named.name == mapped.name).ok_or_else(|| {
                 format!(
@@ -90,11 +91,16 @@ impl Tablet {
         if mark >= logged {
             return Ok(());
         }
-        Err(SessionError::Stop(format!(
-            "replica tablet {} holds stream {stream} up to {mark} only, but the log says that it stored it up to {logged}: it \
-             lost acknowledged writes; bring its folder back, or set up the replica again from a new copy",
-            self.name
+        Err(self.lost(format!(
+            "it holds stream {stream} up to {mark} only, but the log says that it stored it up to {logged}"
         )))
+    }
+
+    /// The error of a tablet that holds less than it has acknowledged.
+    pub(crate) fn lost(&self, evidence: String) -> SessionError {
+        let problem =
+            Server::tablet(&self.name).problem(Kind::ReplicaLost, format!("{evidence}: it lost acknowledged writes"));
+        SessionError::Stop(problem.with_remedy("bring its folder back"))
     }
 
     /// What an error of this tablet means for whoever met it.
@@ -105,7 +111,7 @@ impl Tablet {
             return SessionError::Stop(format!(
                 "key {key} of {table} was written here and on {first}, and nothing says in which order: delete one of the \
                  two rows on {first}, after which this stream goes on; or leave the table out on one of the two servers"
-            ));
+            ).into());
         }
         SessionError::of_tablet(&self.name, self.here, error)
     }

@@ -16,11 +16,7 @@ pub(super) async fn read(config: &DaemonConfig, log: &EngineConfig, runs: bool) 
             Ok(follower.fold.map(|fold| fold.coordinator).or_else(|| Coordinator::restore(settings(config), None).ok()))
         }
         Err(FollowError::Mismatch(Mismatch { what, remedy })) => Err(Faults::one("log", what, remedy)),
-        Err(FollowError::Unread(error)) => {
-            let said = error.to_string();
-            let (what, remedy) = said.rsplit_once("; ").unwrap_or((&said, "see docs/transaction-log.md"));
-            Err(Faults::one("log", what, remedy))
-        }
+        Err(FollowError::Unread(error)) => Err(Faults::one("log", error.to_string(), "see docs/transaction-log.md")),
     }
 }
 

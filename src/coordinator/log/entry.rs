@@ -3,7 +3,7 @@
 //! State is a pure fold over the items of the entries in order ([`crate::coordinator::State`]). An item's meaning must not depend on
 //! anything but the fold's state: not on a clock, not on the process that folds it.
 
-use super::{CdcItem, LocalItem, PublishedTable, Report};
+use super::{CdcItem, IncidentItem, LocalItem, PublishedTable, Report};
 use crate::record::codec::{self, CodecError};
 use crate::record::{
     Column, Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId, TableId,
@@ -255,6 +255,12 @@ pub enum Item {
         upto: u64,
     },
     Local(LocalItem),
+    Incident(IncidentItem),
+    /// Every source has this version of a table's columns now, although no stream may have sent a change under it.
+    CurrentColumns {
+        table: TableId,
+        version: u32,
+    },
 }
 
 /// A release: what the servers of one replica tablet commit together. Never given out twice.

@@ -87,6 +87,8 @@ pub enum Fact {
         at: OpId,
         marker: Marker,
     },
+    /// The last commit at or below the report's checkpoint.
+    LastCommit(crate::record::LastCommit),
 }
 
 impl Fact {
@@ -101,7 +103,11 @@ impl Fact {
             | Self::Commit { transaction, at, .. }
             | Self::Marked { transaction, at, .. }
             | Self::Aborted { transaction, at, .. } => Some((transaction, *at)),
-            Self::Pending { .. } | Self::SafeTime { .. } | Self::NotRunning { .. } | Self::Split { .. } => None,
+            Self::Pending { .. }
+            | Self::SafeTime { .. }
+            | Self::NotRunning { .. }
+            | Self::Split { .. }
+            | Self::LastCommit(_) => None,
         }
     }
 }

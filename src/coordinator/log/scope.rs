@@ -5,6 +5,7 @@
 //! by `ALTER TABLE … TYPE`): nothing is sent of that.
 
 use super::distribution::{Distribution, SHARDS};
+use super::traces::{self, Traces};
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -64,7 +65,9 @@ impl<'a> Scope<'a> {
     #[must_use]
     pub fn lacks(&self, newer: &Self) -> bool {
         let is_told = !self.publication.is_empty() && !newer.publication.is_empty();
-        let was_out = self.publication == newer.publication && self.since != newer.since;
+        let was_out = self.publication == newer.publication
+            && (self.since != newer.since
+                || self.types != newer.types && Traces::read(self.types).show_gap(&Traces::read(newer.types)));
         let rewritten = self.columns != newer.columns
             && match (self.file.split_once(':'), newer.file.split_once(':')) {
                 (Some((table, file)), Some((same, newer))) => table == same && file != newer,
@@ -77,6 +80,12 @@ impl<'a> Scope<'a> {
                     || self.is_rekeyed(newer)
                     || self.says_values_otherwise(newer)
                     || self.has_ended(newer))
+    }
+
+    /// How many of INSERT, UPDATE, DELETE and TRUNCATE the publication leaves out.
+    #[must_use]
+    pub fn omitted_operations(&self) -> usize {
+        self.since.split('.').take(4).filter(|is_sent| *is_sent == "f").count()
     }
 
     /// The newer scope as the log is to keep it behind this one, where that is not as it stands.
@@ -132,14 +141,16 @@ impl<'a> Scope<'a> {
     fn says_values_otherwise(&self, newer: &Self) -> bool {
         let parts = newer.types.split(',').filter_map(|part| part.split_once(':'));
         let renamed = self.part(RENAMES).zip(newer.part(RENAMES)).is_some_and(|(known, newer)| known != newer);
-        parts.filter(|(id, _)| ![KEY, RENAMES, NOW, SHARDS].contains(id)).any(|(id, parts)| match self.part(id) {
-            Some(before) if before == parts => false,
-            Some(before) if id.starts_with(NAMES) && id != NAMES => is_renamed(before, parts),
-            // Rows may have come with a new label before it was renamed.
-            Some(before) => !parts.starts_with(before) || renamed && parts.starts_with('e'),
-            // An earlier untorn did not tell, and had names of tables and types without their schemas.
-            None => id == NAMES && self.key().is_none(),
-        })
+        parts.filter(|(id, _)| ![KEY, RENAMES, NOW, SHARDS].contains(id) && !id.starts_with(traces::PREFIX)).any(
+            |(id, parts)| match self.part(id) {
+                Some(before) if before == parts => false,
+                Some(before) if id.starts_with(NAMES) && id != NAMES => is_renamed(before, parts),
+                // Rows may have come with a new label before it was renamed.
+                Some(before) => !parts.starts_with(before) || renamed && parts.starts_with('e'),
+                // An earlier untorn did not tell, and had names of tables and types without their schemas.
+                None => id == NAMES && self.key().is_none(),
+            },
+        )
     }
 }
 

@@ -10,6 +10,7 @@ use super::{Coordinator, Output};
 use crate::coordinator::log::Item;
 use crate::coordinator::state::{Applied, Decided, Piece, State, Work};
 use crate::planted::{Bug, planted};
+use crate::problem::Problem;
 use crate::record::{HybridTime, LogPosition, ReplicaTabletId, SourceTabletId, TransactionId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -42,7 +43,7 @@ struct Refusal {
     position: LogPosition,
     /// The streams whose branches that entry's decisions would apply there.
     streams: BTreeSet<SourceTabletId>,
-    cause: String,
+    cause: Problem,
 }
 
 impl DeliveryWindow {
@@ -70,7 +71,7 @@ impl Delivery {
     }
 
     /// Why a replica tablet does not go on, and from which entry on.
-    pub(super) fn refusal(&self, tablet: ReplicaTabletId) -> Option<(LogPosition, &str)> {
+    pub(super) fn refusal(&self, tablet: ReplicaTabletId) -> Option<(LogPosition, &Problem)> {
         let refusal = self.tablets.get(&tablet)?.refusal.as_ref()?;
         Some((refusal.position, &refusal.cause))
     }
@@ -163,7 +164,7 @@ impl Coordinator {
         tablet: ReplicaTabletId,
         position: LogPosition,
         transaction: Option<TransactionId>,
-        cause: String,
+        cause: Problem,
     ) {
         let state = self.log.state();
         let mut streams = BTreeSet::new();
@@ -175,14 +176,15 @@ impl Coordinator {
         self.delivery.tablets.entry(tablet).or_default().refusal = Some(Refusal { position, streams, cause });
     }
 
-    /// Why a stream must stand still: a replica tablet refuses what it carried.
+    /// Why a stream must not go on: a replica tablet refuses what it carried, or its server went back in time.
     #[must_use]
-    pub fn must_stop(&self, stream: SourceTabletId) -> Option<String> {
-        let mut refusals =
-            self.delivery.tablets.iter().filter_map(|(of, window)| Some((*of, window.refusal.as_ref()?)));
-        let (tablet, refusal) = refusals.find(|(_, refusal)| refusal.streams.contains(&stream))?;
-        let name = self.map().name(tablet);
-        Some(format!("replica tablet {name} refuses what this stream carried: {}", refusal.cause))
+    pub fn must_stop(&self, stream: SourceTabletId) -> Option<Problem> {
+        self.rewound(stream).or_else(|| self.refusal_of(stream).cloned())
+    }
+
+    pub(super) fn refusal_of(&self, stream: SourceTabletId) -> Option<&Problem> {
+        let mut refusals = self.delivery.tablets.values().filter_map(|window| window.refusal.as_ref());
+        refusals.find(|refusal| refusal.streams.contains(&stream)).map(|refusal| &refusal.cause)
     }
 
     /// Everything that concerns the tablet at or below this position was yielded.

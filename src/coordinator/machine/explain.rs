@@ -309,7 +309,7 @@ impl Coordinator {
                 format!("the initial copy of {} still runs, and nothing is shown until it is complete", name(stream))
             }
             Wait::StoppedStream(stream) => {
-                let cause = self.pullers.why_stopped(stream).unwrap_or_default();
+                let cause = self.pullers.why_stopped(stream).map(ToString::to_string).unwrap_or_default();
                 format!("the stream of {} has stopped: {cause}", name(stream))
             }
             Wait::Gate(missing) => match missing {
@@ -332,7 +332,7 @@ impl Coordinator {
                 Missing::Applying(stream) => {
                     let is_it = state.overdue().is_some_and(|(overdue, _)| overdue.id == transaction.id);
                     match self.overdue().filter(|_| is_it) {
-                        Some((_, cause)) => cause,
+                        Some((_, cause)) => cause.to_string(),
                         None => {
                             format!("{} has not sent all of its writes: the Applying record is missing", name(stream))
                         }

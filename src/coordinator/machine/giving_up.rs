@@ -3,6 +3,7 @@
 use super::naming::named;
 use super::{Coordinator, Promise};
 use crate::coordinator::log::{CdcItem, CommitOrder, Dispute, Item, Outcome};
+use crate::problem::{Kind, Problem, command};
 use crate::record::{HybridTime, SourceTabletId, SourceTransactionId, TransactionId};
 use std::collections::BTreeMap;
 
@@ -19,27 +20,13 @@ pub struct GivenUp {
 /// What an operator can do about a transaction that its service does not set right.
 #[must_use]
 pub fn ways_on(stream: &str, transaction: &SourceTransactionId) -> String {
-    format!(
-        "copy the source again (`untorn recopy --server {stream}`), or give the transaction up ({})",
-        skip(transaction)
-    )
-}
-
-fn skip(transaction: &SourceTransactionId) -> String {
-    let name = transaction.to_string();
-    let is_word =
-        name.starts_with(char::is_alphanumeric) && name.chars().all(|c| c.is_alphanumeric() || "-_.:#".contains(c));
-    // People paste it into a shell.
-    if is_word {
-        format!("`untorn skip {name}`")
-    } else {
-        format!("`untorn skip -- '{}'`", name.replace('\'', "'\\''"))
-    }
+    let (recopy, skip) = (command("recopy --server", stream), command("skip", &transaction.to_string()));
+    format!("copy the source again (`{recopy}`), or give the transaction up (`{skip}`)")
 }
 
 impl Coordinator {
     /// A report was refused for this cause. Answers what to tell people.
-    pub fn handle_disputed(&mut self, now: HybridTime, cause: &str, dispute: Dispute) -> Promise<String> {
+    pub fn handle_disputed(&mut self, now: HybridTime, cause: &str, dispute: Dispute) -> Promise<Problem> {
         let stream = self.state().stream_name(dispute.stream);
         let ways = if self.is_committed(&dispute.transaction) {
             format!(
@@ -48,7 +35,7 @@ impl Coordinator {
         } else {
             format!("let the service correct the record, {}", ways_on(stream, &dispute.transaction))
         };
-        let told = format!("{cause} (at {}); {ways}", dispute.at);
+        let told = Problem::new(Kind::SourceError, format!("{cause} (at {})", dispute.at)).with_remedy(ways);
         if self.state().disputes.find(dispute.stream, &dispute.transaction).is_none() {
             self.log.add(now, Item::Cdc(CdcItem::Disputed(dispute)));
         }
@@ -57,17 +44,17 @@ impl Coordinator {
 
     /// The stream that holds safe time for good although it runs, and why.
     #[must_use]
-    pub fn overdue(&self) -> Option<(SourceTabletId, String)> {
+    pub fn overdue(&self) -> Option<(SourceTabletId, Problem)> {
         let (transaction, stream) = self.state().overdue()?;
         let (record, source) = (self.state().stream(stream)?, &transaction.source);
         let cause = format!(
             "stream {} has promised by SafeTime (at or below {}) that all of transaction {source} has come, but writes or its \
-             Applying record are missing; let the service send them or correct the Commit record, {}",
-            record.name,
-            record.checkpoint,
-            ways_on(&record.name, source)
+             Applying record are missing",
+            record.name, record.checkpoint
         );
-        Some((stream, cause))
+        let remedy =
+            format!("let the service send them or correct the Commit record, {}", ways_on(&record.name, source));
+        Some((stream, Problem::new(Kind::SourceError, cause).with_remedy(remedy)))
     }
 
     /// An operator gives up a transaction that holds a stream or safe time; `None` where none of this name does.
@@ -103,11 +90,11 @@ impl Coordinator {
             && (is_overdue || is_disputed || self.stopped_at(source).next().is_some())
     }
 
-    /// Streams whose pullers refused a record of the transaction by themselves: the log knows only what they advise.
+    /// Streams whose pullers refused a record of the transaction by themselves.
     fn stopped_at(&self, source: &SourceTransactionId) -> impl Iterator<Item = SourceTabletId> {
-        let advice = skip(source);
+        let name = Some(source.to_string());
         let streams = self.state().streams.iter().map(|record| record.stream);
-        streams.filter(move |stream| self.pullers.why_stopped(*stream).is_some_and(|cause| cause.contains(&advice)))
+        streams.filter(move |stream| self.pullers.why_stopped(*stream).is_some_and(|cause| cause.transaction == name))
     }
 
     fn left_out(&self, source: &SourceTransactionId) -> Vec<String> {

@@ -13,6 +13,7 @@
 //! | CDC services: new tablets, copies at one time, transactions that are given up | `notices`, `generations`, `giving_up` |
 //! | tables of one's own | `local` |
 //! | questions to the source's servers | `questions` |
+//! | problems that outlive a restart | `incidents` |
 //! | who must pause | `backpressure` |
 //! | one moment to restore the source servers to | `backup_cut` |
 //! | why something waits; which transactions a name means | `explain`, `naming` |
@@ -31,6 +32,7 @@ mod explain;
 mod generations;
 mod giving_up;
 mod groups;
+mod incidents;
 pub mod invariants;
 mod joining;
 mod left_out;

@@ -56,6 +56,7 @@ pub struct StreamOpening {
     pub puller: Epoch,
     /// Resume strictly after this position.
     pub checkpoint: OpId,
+    pub last_commit: Option<crate::record::LastCommit>,
     /// See [`crate::coordinator::State::relied_on`].
     pub relied_on: OpId,
     /// What the log says was stored at each tablet.

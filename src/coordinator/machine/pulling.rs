@@ -4,6 +4,7 @@ use super::pending_log::PendingLog;
 use super::{Coordinator, OpenBranchView, Promise, StreamOpening};
 use crate::coordinator::log::{CopyState, Item, Report};
 use crate::coordinator::state::{ForeignSlot, Refused, Start, StreamRecord, TableCopy};
+use crate::problem::Problem;
 use crate::record::{Epoch, HybridTime, OpId, SourceTabletId};
 use std::collections::BTreeMap;
 
@@ -13,13 +14,13 @@ pub(super) struct Pullers {
     /// How far each stream is known to have come by reports that were not worth an entry.
     heads: BTreeMap<SourceTabletId, OpId>,
     /// Streams whose pullers stopped, and why.
-    stopped: BTreeMap<SourceTabletId, String>,
+    stopped: BTreeMap<SourceTabletId, Problem>,
 }
 
 impl Pullers {
     /// Why the stream's puller stopped, if it did.
-    pub(super) fn why_stopped(&self, stream: SourceTabletId) -> Option<&str> {
-        self.stopped.get(&stream).map(String::as_str)
+    pub(super) fn why_stopped(&self, stream: SourceTabletId) -> Option<&Problem> {
+        self.stopped.get(&stream)
     }
 
     /// Somebody waits for heads now: those that were heard and not worth an entry are.
@@ -108,6 +109,7 @@ impl Coordinator {
             stream,
             puller,
             checkpoint: record.checkpoint,
+            last_commit: state.incidents.last_commits.get(&stream).copied(),
             relied_on: state.relied_on(record),
             stored: record.stored.clone(),
             open_branches,
@@ -178,7 +180,7 @@ impl Coordinator {
     }
 
     /// The puller of this stream stopped (or runs again): what `explain` says of whoever waits for it.
-    pub fn handle_stream_stopped(&mut self, stream: SourceTabletId, cause: Option<String>) {
+    pub fn handle_stream_stopped(&mut self, stream: SourceTabletId, cause: Option<Problem>) {
         match cause {
             Some(cause) => self.pullers.stopped.insert(stream, cause),
             None => self.pullers.stopped.remove(&stream),

@@ -2,7 +2,7 @@
 
 use super::{Coordinator, Promise};
 use crate::coordinator::log::CommitOrder;
-use crate::coordinator::state::{START_OVER, StreamRecord};
+use crate::coordinator::state::StreamRecord;
 use crate::record::{HybridTime, OpId, SourceTabletId, means_table};
 
 /// Source tablets and their tables, by name.
@@ -24,8 +24,8 @@ impl Coordinator {
             return self.recopy_source(now, stream, table).map(|asked| self.log.promise(asked));
         }
         let live = self.state().streams.iter().filter(|s| !s.left && stream.is_none_or(|name| name == s.name));
-        let stopped =
-            |s: &&StreamRecord| stream.is_some() && table.is_none() && self.pullers.why_stopped(s.stream).is_some();
+        let is_stopped = |stream| self.pullers.why_stopped(stream).is_some() || self.rewound(stream).is_some();
+        let stopped = |s: &&StreamRecord| stream.is_some() && table.is_none() && is_stopped(s.stream);
         if let Some(anew) = live.clone().find(stopped).map(|record| record.stream) {
             return self.rejoin_stopped(now, anew);
         }
@@ -35,7 +35,15 @@ impl Coordinator {
         if asked.is_empty() {
             let at = |stream: &str| format!(" of source tablet {stream:?}");
             return Err(match table {
-                Some(table) => format!("no table {table}{} is replicated", stream.map_or_else(String::new, at)),
+                Some(table) => {
+                    let names =
+                        self.state().streams.iter().filter(|s| !s.left).flat_map(|s| &s.copies).map(|copy| &copy.table);
+                    let similar = names
+                        .filter(|name| *name != table)
+                        .find(|name| name.rsplit('.').next() == table.rsplit('.').next());
+                    let hint = similar.map(|name| format!("; there is {name}")).unwrap_or_default();
+                    format!("no table {table}{} is replicated{hint}", stream.map_or_else(String::new, at))
+                }
                 None => format!("there is no source tablet {:?}, or it has no tables", stream.unwrap_or_default()),
             });
         }
@@ -60,7 +68,7 @@ impl Coordinator {
     /// A stream that has stopped takes part again, with another slot.
     fn rejoin_stopped(&mut self, now: HybridTime, anew: SourceTabletId) -> Result<Promise<Recopied>, String> {
         let name = self.state().stream_name(anew).to_owned();
-        if let Some(cause) = self.must_stop(anew) {
+        if let Some(cause) = self.refusal_of(anew) {
             // Its slot stands: it goes on from where it is once that is mended.
             return Err(format!("source tablet {name:?} does not need another slot: {cause}"));
         }
@@ -68,7 +76,7 @@ impl Coordinator {
         if self.settings.read_directly && self.state().safe.is_some() && is_seen {
             return Err(format!(
                 "the replica is a PostgreSQL server, whose readers would see parts of transactions while source tablet {name:?} \
-                 joins anew; start over: {START_OVER}"
+                 joins anew; start over as `untorn status` says"
             ));
         }
         let copies = self.state().stream(anew).map_or(&[][..], |record| &record.copies);

@@ -7,7 +7,7 @@
 //! - none is shown before all that take the place of something can be, and then all are, in one entry. So a part that comes for
 //!   the first time is neither thrown away by another's copy nor in its way; nobody waits for it.
 
-use crate::coordinator::state::{State, StreamRecord, TableCopy};
+use crate::coordinator::state::{State, StreamRecord, TableCopy, TableEvent};
 use crate::record::{HybridTime, LogPosition, SourceTabletId};
 
 /// A copy that can be shown: of whose part, of which table, and its base.
@@ -44,7 +44,9 @@ impl<'a> Replacing<'a> {
 
     /// The streams whose parts must be copied with this one's, and are not on their way: none where nothing of it is there yet.
     pub(super) fn copied_with(&self, stream: SourceTabletId, table: &str) -> Vec<SourceTabletId> {
-        let is_there = self.state.table_copy(stream, table).is_some_and(is_there);
+        // The rows of a part that has left the publication stay, too.
+        let is_there = self.state.table_copy(stream, table).is_some_and(is_there)
+            || self.state.incidents.event(stream, table) == Some(&TableEvent::Left);
         let others = parts(self.state, table).filter(|(other, copy)| other.stream != stream && copy.is_over());
         if is_there && self.replaces_tables() { others.map(|(other, _)| other.stream).collect() } else { Vec::new() }
     }

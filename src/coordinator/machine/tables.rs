@@ -96,6 +96,9 @@ impl Coordinator {
             Some((known, as_version)) => known != *relation || keys(as_version) != keys(version),
         };
         let tells_apart_otherwise = is_other || is_lost;
+        if is_other {
+            self.copy_former_names(now, stream, name, *relation);
+        }
         if tells_apart_otherwise {
             self.copy_requests().ask_for_others(now, stream, name);
             // The next look at the publication says how far the stream must come first.
@@ -105,6 +108,24 @@ impl Coordinator {
         self.add_columns(now, stream, name, content);
         self.log.add(now, Item::Spoken { stream, table: name.to_owned(), relation: *relation, version });
         tells_apart_otherwise
+    }
+
+    /// The stream sends a relation's changes under a new name. If it has its old name again before the publication is read
+    /// next, the table of that name lacks them.
+    fn copy_former_names(&mut self, now: HybridTime, stream: SourceTabletId, name: &str, relation: u32) {
+        let copies = self.state().stream(stream).map_or(&[][..], |record| &record.copies);
+        let former = copies.iter().filter(|copy| copy.published.relation == relation && copy.table != name);
+        for table in former.map(|copy| copy.table.clone()).collect::<Vec<_>>() {
+            self.copy_requests().ask_for_others(now, stream, &table);
+            self.copy_requests().ask_for_copy(now, stream, &table, OpId::MAX, false);
+        }
+    }
+
+    /// Every source has these columns now. Readers get them without waiting for the table's next change.
+    pub fn handle_current_columns(&mut self, now: HybridTime, name: &str, columns: Vec<Column>) -> Promise<()> {
+        let TableSchema { table, version, .. } = self.handle_table(now, name, columns, None).value;
+        self.log.add(now, Item::CurrentColumns { table, version });
+        self.log.promise(())
     }
 
     /// The names of the columns that told a table's rows apart when its publication was looked at last.

@@ -104,7 +104,11 @@ impl State {
                 Ok(())
             }
             Fact::Split { children, .. } => self.check_split(stream, children),
-            Fact::Created { .. } | Fact::Pending { .. } | Fact::Marked { .. } | Fact::NotRunning { .. } => Ok(()),
+            Fact::Created { .. }
+            | Fact::Pending { .. }
+            | Fact::Marked { .. }
+            | Fact::NotRunning { .. }
+            | Fact::LastCommit(_) => Ok(()),
         }
     }
 

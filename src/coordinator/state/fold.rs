@@ -2,7 +2,8 @@
 //! an item that could do harm was refused before it was appended (`check`).
 
 use super::{
-    Branch, CommitRecord, Decision, Joining, OpenFence, Piece, Place, Start, State, StreamRecord, TableSwitch, Unproved,
+    Branch, CommitRecord, Decision, Joining, OpenFence, Piece, Place, Start, State, StreamRecord, TableEvent,
+    TableSwitch, Unproved,
 };
 use crate::coordinator::log::{ApplyingFact, CommitOrder, CopyState, Entry, Fact, Involvement, Item, Outcome, Report};
 use crate::planted::{Bug, planted};
@@ -85,6 +86,7 @@ impl State {
             }
             Item::Copy { stream, table, state } => self.fold_copy(*stream, table, *state),
             Item::CopyAsked { stream, table, after } => {
+                self.incidents.end(*stream, table, |event| *event != TableEvent::Restricted);
                 if let Some(copy) = self.table_copy_mut(*stream, table) {
                     (copy.state, copy.after) = (CopyState::Pending, *after);
                 }
@@ -95,6 +97,7 @@ impl State {
                 }
             }
             Item::Scoped { stream, table, scope } => {
+                self.note_restriction(*stream, table, scope);
                 let scopes = self.scopes.entry(*stream).or_default();
                 if scope.is_empty() {
                     scopes.remove(table);
@@ -145,6 +148,11 @@ impl State {
             }
             Item::Cdc(item) => self.fold_cdc(item),
             Item::Local(item) => self.fold_local(item),
+            Item::Incident(item) => self.fold_incident(item),
+            Item::CurrentColumns { table, version } => {
+                self.tables.spoken(*table, *version, true);
+                self.agenda.reshaped(*table);
+            }
             Item::SafeTime { time } => {
                 self.safe = Some((self.position, *time));
                 self.last_time = self.last_time.max(*time);
@@ -173,6 +181,10 @@ impl State {
         self.switched(stream, number, TableSwitch::Hidden { time });
         if let Some(copy) = self.table_copy_mut(stream, table) {
             copy.shown = None;
+        }
+        let was_seen = self.table_copy(stream, table).is_some_and(|copy| copy.shown_at > LogPosition(0));
+        if gone && was_seen && self.commit_order != CommitOrder::CommonClock {
+            self.incidents.note(stream, table, TableEvent::Left, self.position);
         }
         if let Some(record) = self.stream_mut(stream).filter(|_| gone) {
             record.copies.retain(|copy| copy.table != table);
@@ -258,6 +270,7 @@ impl State {
                     self.fold_not_running(stream, id);
                 }
             }
+            Fact::LastCommit(commit) => drop(self.incidents.last_commits.insert(stream, *commit)),
             Fact::Split { children, at: _ } => self.fold_split(stream, children),
             Fact::Marked { transaction, at, marker } => self.fold_marked(stream, transaction, *at, marker),
         }

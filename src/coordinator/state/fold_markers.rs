@@ -32,6 +32,7 @@ impl State {
             let parts = marked.parts.iter().filter_map(|part| self.transactions.get(part.transaction));
             let shown = Vec::from_iter(parts.map(|part| part.source.to_string())).join(", ");
             let what = format!("{}, which is given up; readers see the rest: {shown}", marked.lacks());
+            self.incidents.note_partial(marked.id.clone().unwrap_or_default(), what.clone());
             self.agenda.marker_faults.push_back((MarkerFault::GivenUp, what));
         }
     }

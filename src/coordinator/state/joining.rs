@@ -101,6 +101,7 @@ impl State {
         self.open_fences_mut().for_each(|fence| fence.leave(stream));
         self.open_names.remove(&stream);
         self.scopes.remove(&stream);
+        self.incidents.forget_stream(stream);
         let ids: Vec<TransactionId> = {
             let touched = self.transactions.iter().filter(|t| t.branches.iter().any(|b| b.stream == stream));
             let mut ids: Vec<_> = touched.map(|t| t.id).collect();
@@ -113,6 +114,17 @@ impl State {
             if found.decision.is_none() && self.commit_order != CommitOrder::CommonClock {
                 let lost: Vec<_> =
                     found.branches.iter().filter(|b| b.stream == stream && !b.ended).map(|b| b.id()).collect();
+                // One that joins again brings its part with its copy.
+                let is_removed = self.streams.get(stream.0 as usize).filter(|record| record.copies.is_empty());
+                if let Some(record) =
+                    is_removed.filter(|_| was_shown && !lost.is_empty() && found.branches.len() > lost.len())
+                {
+                    let message = format!(
+                        "transaction {} had a part on the removed source server {}, and is applied without it",
+                        found.source, record.name
+                    );
+                    self.incidents.note_partial(found.source.to_string(), message);
+                }
                 for branch in lost {
                     let Some(place) = found.branches.iter().position(|b| b.id() == branch) else { continue };
                     if found.branches.len() == 1 {

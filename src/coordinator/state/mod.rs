@@ -9,6 +9,7 @@
 //! | streams, their copies, and how they join | `stream`, `copies`, `joining` |
 //! | with a common clock: copies at one time; records that contradict each other | `generation`; `disputes` |
 //! | tables and their columns; tables of one's own | `tables`; `local` |
+//! | problems that outlive a restart | `incidents` |
 //! | what the replica tablets must do | `work`, `decided` |
 //! | what may be forgotten, and what is left of it | `forget`, `forgotten`, `names` |
 //! | what to look at again; the state as bytes | `agenda`, `snapshot` |
@@ -27,6 +28,7 @@ mod forget;
 mod forgotten;
 mod gate;
 mod generation;
+mod incidents;
 mod joining;
 mod later_uses;
 mod local;
@@ -54,11 +56,12 @@ pub use disputes::Disputes;
 pub use fence::OpenFence;
 pub use gate::Missing;
 pub use generation::Generation;
+pub use incidents::{Incidents, PartialTransactions, TableEvent, TableIncident};
 pub use joining::{Absence, Joining};
 pub use local::{LocalOutcome, LocalState};
 pub use marked::{Marked, MarkedPart, MarkerFault};
 pub use names::OpenName;
-pub use refused::{ForeignSlot, Refused, START_OVER};
+pub use refused::{ForeignSlot, Refused};
 pub use snapshot::SNAPSHOT_VERSION;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 pub use stream::{Place, StreamRecord};
@@ -139,6 +142,8 @@ pub struct State {
     pub(crate) markers: markers::Markers,
     #[serde(skip)]
     pub local: LocalState,
+    #[serde(skip)]
+    pub incidents: Incidents,
     /// What the log does not say.
     #[serde(skip)]
     pub(crate) agenda: Agenda,

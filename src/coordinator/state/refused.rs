@@ -1,6 +1,7 @@
 //! Why inputs are refused.
 
 use crate::coordinator::log::Dispute;
+use crate::problem::{Kind, Problem};
 use crate::record::{Epoch, OpId};
 
 /// Why an input was refused. Nothing of it was taken.
@@ -59,6 +60,11 @@ impl std::fmt::Display for ForeignSlot {
 }
 
 impl ForeignSlot {
+    #[must_use]
+    pub fn problem(&self) -> Problem {
+        Problem::new(Kind::SlotForeign, self.to_string()).with_remedy(self.remedy())
+    }
+
     /// What to do, the harmless first: a living untorn may own the slot.
     #[must_use]
     pub fn remedy(&self) -> String {
@@ -69,6 +75,3 @@ impl ForeignSlot {
         )
     }
 }
-
-/// What brings back a replica that cannot continue from what it has.
-pub const START_OVER: &str = "stop untorn, drop its slots (untorn source drop), empty data_dir and the replica's tables, remove a log at a server, and start it again (tables of one's own are lost by that)";

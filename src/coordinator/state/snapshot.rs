@@ -6,7 +6,10 @@ use crate::record::LogPosition;
 use crate::record::codec::{self, CodecError};
 
 /// The version byte of snapshots.
-pub const SNAPSHOT_VERSION: u8 = 10;
+pub const SNAPSHOT_VERSION: u8 = 11;
+
+/// That of snapshots without [`super::Incidents`].
+const LOCAL_VERSION: u8 = 10;
 
 /// That of snapshots without anything of tables of one's own, and without a CDC service's later versions of columns.
 const REPLICATED_VERSION: u8 = 9;
@@ -18,13 +21,21 @@ impl State {
     /// # Errors
     /// The bytes are damaged, newer than this build, or older than it reads.
     pub(crate) fn restore(position: LogPosition, bytes: &[u8]) -> Result<Self, CodecError> {
-        let ((beside, (generation, adopted, disputes, markers)), (local, source_versions)) = match bytes.first() {
-            Some(..=PLAIN_VERSION) => ((codec::decode(PLAIN_VERSION, bytes)?, Default::default()), Default::default()),
-            Some(&REPLICATED_VERSION) => (codec::decode(REPLICATED_VERSION, bytes)?, Default::default()),
+        let (older, incidents) = match bytes.first() {
+            Some(..=PLAIN_VERSION) => {
+                let plain = (codec::decode(PLAIN_VERSION, bytes)?, Default::default());
+                ((plain, Default::default()), Default::default())
+            }
+            Some(&REPLICATED_VERSION) => {
+                ((codec::decode(REPLICATED_VERSION, bytes)?, Default::default()), Default::default())
+            }
+            Some(&LOCAL_VERSION) => (codec::decode(LOCAL_VERSION, bytes)?, Default::default()),
             _ => codec::decode(SNAPSHOT_VERSION, bytes)?,
         };
+        let ((beside, (generation, adopted, disputes, markers)), (local, source_versions)) = older;
         let (mut state, released, absences, open_names, scopes, returned): (Self, _, _, _, _, _) = beside;
         state = Self { released, absences, open_names, scopes, generation, adopted, disputes, markers, local, ..state };
+        state.incidents = incidents;
         (state.tables.returned, state.tables.source_versions) = (returned, source_versions);
         if planted(Bug::SnapshotWithoutUndecided) {
             state.streams.iter_mut().for_each(|stream| stream.places.clear());
@@ -45,8 +56,10 @@ impl State {
         let more = (&self.generation, &self.adopted, &self.disputes, &self.markers);
         let new = Self::default();
         let newest = (&self.local, &self.tables.source_versions);
-        if newest != (&new.local, &new.tables.source_versions) {
-            codec::encode(SNAPSHOT_VERSION, &((beside, more), newest))
+        if self.incidents != new.incidents {
+            codec::encode(SNAPSHOT_VERSION, &(((beside, more), newest), &self.incidents))
+        } else if newest != (&new.local, &new.tables.source_versions) {
+            codec::encode(LOCAL_VERSION, &((beside, more), newest))
         } else if more == (&new.generation, &new.adopted, &new.disputes, &new.markers) {
             codec::encode(PLAIN_VERSION, &beside)
         } else {

@@ -7,6 +7,7 @@ pub use chunks::RoutedChunk;
 
 use crate::coordinator::{ApplyingFact, Fact, InvolvedStream, Involvement, Report, TabletMap, Terms, ways_on};
 use crate::planted::{Bug, planted};
+use crate::problem::Problem;
 use crate::record::{
     BranchId, BranchWrites, Cell, Conflict, DropChunks, Epoch, HybridTime, Involved, Key, OpId, ProvisionalBatch,
     Record, ReplicaTabletId, SourceBatch, SourceTabletId, SourceTransactionId, TableId, TableSchema, Write, WriteOp,
@@ -132,6 +133,7 @@ struct GatheringRun {
     unsaid: Vec<SourceTransactionId>,
     schemas: Vec<TableSchema>,
     safe_time: Option<HybridTime>,
+    last_commit: Option<crate::record::LastCommit>,
     /// Where branches opened that the source rolled back.
     rolled_back: Vec<OpId>,
     upto: OpId,
@@ -184,9 +186,9 @@ impl BatchRouter {
     ///
     /// # Errors
     /// Why the stream must stop: the batch says what cannot be true, or what this replica cannot do.
-    pub fn push(&mut self, batch: SourceBatch) -> Result<(), String> {
+    pub fn push(&mut self, batch: SourceBatch) -> Result<(), Problem> {
         if batch.upto < self.gathering.upto {
-            return Err(format!("the stream went back from {} to {}", self.gathering.upto, batch.upto));
+            return Err(format!("the stream went back from {} to {}", self.gathering.upto, batch.upto).into());
         }
         self.gathering.anything |= batch.upto > self.gathering.upto
             || batch.head > self.gathering.head
@@ -205,7 +207,8 @@ impl BatchRouter {
                 return Err(format!(
                     "the stream's positions are out of order: a record at {at} after {} in a batch up to {}",
                     self.last, batch.upto
-                ));
+                )
+                .into());
             }
             if self.terms.is_some() && at.term == self.last.term {
                 self.skipped += (at.index - self.last.index).saturating_sub(1);
@@ -217,6 +220,7 @@ impl BatchRouter {
             self.last = at;
         }
         self.gathering.upto = batch.upto;
+        self.gathering.last_commit = batch.last_commit.or(self.gathering.last_commit);
         self.gathering.head = self.gathering.head.max(batch.head);
         self.last = self.last.max(batch.upto);
         Ok(())
@@ -224,7 +228,7 @@ impl BatchRouter {
 
     /// Writes that a batch leaves out can only come in their place if nothing behind them is stored. So where positions are
     /// missing, an Applying record's count is compared here, before the log does it.
-    fn check_none_left_out(&self, at: OpId, record: &Record) -> Result<(), String> {
+    fn check_none_left_out(&self, at: OpId, record: &Record) -> Result<(), Problem> {
         let (Record::Applying { transaction, records: Some(counted), .. }, Some(terms)) = (record, &self.terms) else {
             return Ok(());
         };
@@ -242,13 +246,13 @@ impl BatchRouter {
         }
     }
 
-    fn miscounted(&self, at: OpId, transaction: &SourceTransactionId, what: &str) -> String {
+    fn miscounted(&self, at: OpId, transaction: &SourceTransactionId, what: &str) -> Problem {
         let name = self.streams.iter().find(|(_, stream)| **stream == self.stream).map_or("?", |(name, _)| name);
-        format!(
-            "stream {name}: the record at {at} {what} (rule \"counts\"); nothing of that answer was taken; fix the service and \
-             run `untorn retry`, {}",
-            ways_on(name, transaction)
-        )
+        Problem::from(format!(
+            "stream {name}: the record at {at} {what} (rule \"counts\"); nothing of that answer was taken"
+        ))
+        .with_remedy(format!("fix the service and run `untorn retry`, {}", ways_on(name, transaction)))
+        .of_transaction(transaction)
     }
 
     /// Records may name these streams, too.
@@ -298,13 +302,14 @@ impl BatchRouter {
                 self.gathering.facts.push(fact);
             }
         }
-        let GatheringRun { run, mut facts, schemas, safe_time, rolled_back, upto, head, bytes, .. } =
+        let GatheringRun { run, mut facts, schemas, safe_time, last_commit, rolled_back, upto, head, bytes, .. } =
             std::mem::take(&mut self.gathering);
         // A run that does not move the stream goes to no tablet: shapes wait for one that does.
         let (schemas, waiting) = if upto > self.follows { (schemas, Vec::new()) } else { (Vec::new(), schemas) };
         self.gathering.schemas = waiting;
         // One SafeTime record says what all earlier ones of the run said, and everything before it is in the same entry.
         facts.extend(safe_time.map(|time| Fact::SafeTime { time }));
+        facts.extend(last_commit.map(Fact::LastCommit));
         let mut parts = Vec::new();
         let mut stored = Vec::new();
         for tablet in &mut self.tablets {
@@ -347,7 +352,7 @@ impl BatchRouter {
         Some(RoutedRun { parts, report, bytes })
     }
 
-    fn record(&mut self, at: OpId, record: Record) -> Result<(), String> {
+    fn record(&mut self, at: OpId, record: Record) -> Result<(), Problem> {
         match record {
             Record::Write { transaction, write } => self.write(transaction, write)?,
             Record::Applying { transaction, records, prepared_at, label } => {
@@ -421,7 +426,9 @@ impl BatchRouter {
                     let what = format!("a write of transaction {transaction} came after its Applying record");
                     return match &self.terms {
                         Some(terms) if terms.given_up.contains(&transaction) => Ok(()),
-                        Some(_) => Err(self.miscounted(write.at, &transaction, &format!("is late: {what}"))),
+                        Some(_) => {
+                            Err(self.miscounted(write.at, &transaction, &format!("is late: {what}")).to_string())
+                        }
                         None => Err(what),
                     };
                 }

@@ -109,6 +109,47 @@ pub struct StatusResponse {
     /// Only with a shared log.
     #[prost(message, optional, tag = "10")]
     pub leadership: ::core::option::Option<Roster>,
+    /// What keeps the replica from being right, although no stream stops for it.
+    #[prost(message, repeated, tag = "11")]
+    pub problems: ::prost::alloc::vec::Vec<Problem>,
+}
+/// What is wrong, where, and how to fix it: stop untorn if `offline`, run `sql`, run `commands`, and start untorn again.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Problem {
+    /// Such as `table-missing`. Later versions add more.
+    #[prost(string, tag = "1")]
+    pub kind: ::prost::alloc::string::String,
+    /// The server's name in the configuration, and what messages call it.
+    #[prost(string, optional, tag = "2")]
+    pub server: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(string, tag = "3")]
+    pub server_label: ::prost::alloc::string::String,
+    #[prost(string, optional, tag = "4")]
+    pub table: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(string, optional, tag = "5")]
+    pub transaction: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(string, tag = "6")]
+    pub message: ::prost::alloc::string::String,
+    #[prost(string, optional, tag = "7")]
+    pub remedy: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(string, optional, tag = "8")]
+    pub sql: ::core::option::Option<::prost::alloc::string::String>,
+    /// Where to run `sql`, if not at `server`.
+    #[prost(string, optional, tag = "9")]
+    pub sql_server: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(string, repeated, tag = "10")]
+    pub commands: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(bool, tag = "11")]
+    pub offline: bool,
+}
+/// One source server's part of a table.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TableStatus {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Such as `running` or `copy-pending`. Later versions add more.
+    #[prost(string, tag = "2")]
+    pub state: ::prost::alloc::string::String,
 }
 /// The daemons on a shared log.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -164,6 +205,16 @@ pub struct StreamStatus {
     /// Bytes of WAL that its server had written before the stream was opened, and that are still to be read.
     #[prost(uint64, optional, tag = "10")]
     pub backlog_bytes: ::core::option::Option<u64>,
+    /// `cause` and the cause of `copy` in their parts.
+    #[prost(message, optional, tag = "11")]
+    pub problem: ::core::option::Option<Problem>,
+    #[prost(message, optional, tag = "12")]
+    pub copy_problem: ::core::option::Option<Problem>,
+    #[prost(message, repeated, tag = "13")]
+    pub tables: ::prost::alloc::vec::Vec<TableStatus>,
+    /// How long ago its tables were last checked against the replica.
+    #[prost(double, optional, tag = "14")]
+    pub tables_checked_seconds: ::core::option::Option<f64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CopyStatus {
@@ -358,6 +409,9 @@ pub struct SkipRequest {
     /// As in ExplainRequest.
     #[prost(string, tag = "1")]
     pub transaction: ::prost::alloc::string::String,
+    /// In place of a transaction: a table that is to be accepted as it is, or `*` for all.
+    #[prost(string, optional, tag = "2")]
+    pub table: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SkipResponse {
@@ -369,6 +423,9 @@ pub struct SkipResponse {
     /// Of a CDC service's transaction: the writes that the replica lacks from now on, one text for each source tablet.
     #[prost(string, repeated, tag = "3")]
     pub left_out: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The tables, or the transaction that was shown in part, that are accepted as they are.
+    #[prost(string, repeated, tag = "4")]
+    pub accepted: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SkippedTransaction {

@@ -105,6 +105,9 @@ pub struct Resume {
     /// The highest position of the stream's server that the log relies on.
     #[prost(message, optional, tag = "5")]
     pub relied_on: ::core::option::Option<super::super::cdc::v1::OpId>,
+    /// The last commit at or below `after`, as the log encodes it; empty where it is not known.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub last_commit: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OpenBranch {
@@ -322,6 +325,9 @@ pub struct StreamStateResponse {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StreamState {
+    /// The cause of `waiting` or `stopped` in its parts.
+    #[prost(message, optional, tag = "7")]
+    pub problem: ::core::option::Option<super::super::admin::v1::Problem>,
     #[prost(oneof = "stream_state::State", tags = "1, 2, 3, 4, 5, 6")]
     pub state: ::core::option::Option<stream_state::State>,
 }

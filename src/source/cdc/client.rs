@@ -106,9 +106,9 @@ impl TabletClient {
             return Ok(());
         }
         let name = &self.entry.name;
-        Err(SourceError::Retry(format!(
-            "stream {name}: {call} answers of history {history:?}, and the stream reads {known:?}"
-        )))
+        Err(SourceError::Retry(
+            format!("stream {name}: {call} answers of history {history:?}, and the stream reads {known:?}").into(),
+        ))
     }
 
     /// What a server of the store lists: the tablet's own, if it answers.

@@ -1,6 +1,7 @@
 //! What is wrong with a service, in words that name the stream, the place, the rule and the remedy.
 
 use crate::coordinator::ways_on;
+use crate::problem::{Kind, Problem};
 use crate::proto::transport::describe;
 use crate::proto::wire::Malformed;
 use crate::record::{OpId, SourceTransactionId};
@@ -59,44 +60,44 @@ impl ServiceFaults {
             }
         };
         let ways = of.map_or_else(String::new, |transaction| format!(", {}", ways_on(&self.name, transaction)));
-        SourceError::Stop(format!("{} {what}; nothing of that answer was taken; {remedy}{ways}", self.who()))
+        let problem = Problem::from(format!("{} {what}; nothing of that answer was taken", self.who()));
+        let problem = of.into_iter().fold(problem, Problem::of_transaction);
+        SourceError::Stop(problem.with_remedy(format!("{remedy}{ways}")))
     }
 
     /// An answer is of a history that lacks what the replica has.
     pub(super) fn history(&self, fault: &str) -> SourceError {
-        SourceError::Stop(format!(
+        let message = format!(
             "{} {fault} (rule \"history\"). It failed over to a server that was behind, was restored, or is another store; \
-             nothing of that history was taken; bring the former server back, or {}",
-            self.who(),
-            self.recopy()
-        ))
+             nothing of that history was taken",
+            self.who()
+        );
+        stop(message, format!("bring the former server back, or {}", self.recopy()))
     }
 
     /// A record names a tablet that cannot be read.
     pub(super) fn unread(&self, at: OpId, unread: &str, why: &str) -> SourceError {
-        SourceError::Stop(format!(
+        let message = format!(
             "{} names tablet {unread:?} at {at}, which no [[source.tablets]] entry reads and {why}; nothing of that answer was \
-             taken; let ListTablets name it, or add an entry for it and start again. If the name is wrong, correct the record, or {}",
-            self.who(),
-            self.recopy()
-        ))
+             taken",
+            self.who()
+        );
+        let remedy =
+            "let ListTablets name it, or add an entry for it and start again. If the name is wrong, correct the record";
+        stop(message, format!("{remedy}, or {}", self.recopy()))
     }
 
     /// A tablet that was taken for a new one is older than the copy.
     pub(super) fn not_copied(&self) -> SourceError {
-        SourceError::Stop(format!(
-            "{} was not listed when the source was copied, so the replica lacks its rows; name it in `all_tablets`, then {}",
-            self.who(),
-            self.recopy()
-        ))
+        let message =
+            format!("{} was not listed when the source was copied, so the replica lacks its rows", self.who());
+        stop(message, format!("name it in `all_tablets`, then {}", self.recopy()))
     }
 
     pub(super) fn no_copies(&self) -> SourceError {
-        SourceError::Stop(format!(
-            "{} serves no copies; let it serve Subscribe and GetRows, or start over: stop untorn, empty data_dir and those of \
-             the tablet servers, and let the service send every row from 0.0 on",
-            self.who()
-        ))
+        let remedy = "let it serve Subscribe and GetRows, or start over: stop untorn, empty data_dir and those of the tablet \
+                      servers, and let the service send every row from 0.0 on";
+        stop(format!("{} serves no copies", self.who()), remedy.to_owned())
     }
 
     fn recopy(&self) -> String {
@@ -116,29 +117,52 @@ impl ServiceFaults {
             Code::DataLoss => self.stop(call, text),
             Code::OutOfRange => {
                 let gone = if call.starts_with("GetRows") { "the copy's time" } else { "the checkpoint" };
-                SourceError::Stop(format!(
-                    "stream {name}: {gone} is gone from tablet {tablet:?} of the CDC service at {url} ({call}: {text}); {}",
-                    self.recopy()
-                ))
+                let message = format!(
+                    "stream {name}: {gone} is gone from tablet {tablet:?} of the CDC service at {url} ({call}: {text})"
+                );
+                SourceError::Stop(Problem::new(Kind::CheckpointLost, message).with_remedy(self.recopy()))
             }
-            Code::NotFound => SourceError::Stop(format!(
-                "stream {name}: the CDC service at {url} has no tablet {tablet:?} ({text}), and no other address has; add its \
-                 server to `url` of a [[source.tablets]] entry, or correct `tablet`. If the tablet is gone, {}",
-                self.recopy()
-            )),
+            Code::NotFound => stop(
+                format!(
+                    "stream {name}: the CDC service at {url} has no tablet {tablet:?} ({text}), and no other address has"
+                ),
+                format!(
+                    "add its server to `url` of a [[source.tablets]] entry, or correct `tablet`. If the tablet is gone, {}",
+                    self.recopy()
+                ),
+            ),
             Code::FailedPrecondition => {
-                SourceError::Stop(format!("stream {name}: the CDC service at {url} refuses: {text}"))
+                SourceError::Stop(format!("stream {name}: the CDC service at {url} refuses: {text}").into())
             }
             Code::Unimplemented if call.starts_with("GetRows") => self.no_copies(),
-            Code::InvalidArgument | Code::Unimplemented => SourceError::Stop(format!(
-                "stream {name}: the server at {url} refuses {call} ({}); check that `url` is the address of a \
-                 CDC service that knows this version of the protocol",
-                describe(status)
-            )),
-            _ => SourceError::Retry(format!(
-                "stream {name}: the CDC service at {url} does not answer {call} ({}); it is asked again",
-                describe(status)
-            )),
+            Code::InvalidArgument | Code::Unimplemented => stop(
+                format!("stream {name}: the server at {url} refuses {call} ({})", describe(status)),
+                "check that `url` is the address of a CDC service that knows this version of the protocol".to_owned(),
+            ),
+            _ => {
+                let message =
+                    format!("stream {name}: the CDC service at {url} does not answer {call} ({})", describe(status));
+                SourceError::Retry(match is_certificate_error(status) {
+                    true => Problem::new(Kind::SourceCertificate, message)
+                        .with_remedy("check `tls.ca`, and that the server's certificate has the URL's host"),
+                    false => Problem::new(Kind::SourceUnavailable, message),
+                })
+            }
         }
     }
+}
+
+fn stop(message: String, remedy: String) -> SourceError {
+    SourceError::Stop(Problem::from(message).with_remedy(remedy))
+}
+
+fn is_certificate_error(status: &Status) -> bool {
+    std::iter::successors(std::error::Error::source(status), |error| error.source()).any(|error| {
+        // An I/O error does not list the error that it wraps as its source.
+        let wrapped = error.downcast_ref::<std::io::Error>().and_then(|error| error.get_ref()?.downcast_ref());
+        matches!(
+            wrapped.or_else(|| error.downcast_ref()),
+            Some(rustls::Error::InvalidCertificate(_) | rustls::Error::AlertReceived(_))
+        )
+    })
 }

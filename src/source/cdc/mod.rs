@@ -30,6 +30,7 @@ use super::{Catalog, Keeper, NewSlot, Probe, Resume, Source, SourceError, Source
 use crate::access::BadAddress;
 use crate::coordinator::{Notice, Subscription};
 use crate::limits::CHECK_TRANSACTIONS_MAX;
+use crate::problem::{Kind, Problem};
 use crate::proto::cdc as pb;
 use crate::proto::wire::op_id;
 use crate::record::{HybridTime, OpId, SourceTransactionId};
@@ -174,12 +175,11 @@ impl Probe for CdcSource {
         self.list().await.map(drop)
     }
 
-    fn silence(&self) -> Option<String> {
+    fn silence(&self) -> Option<Problem> {
         let (seconds, faults) = (self.unanswered.lock().long()?.as_secs(), self.client.faults());
-        Some(format!(
-            "tablet {:?} of the CDC service at {} has not answered for {seconds} s",
-            faults.tablet, faults.url
-        ))
+        let message =
+            format!("tablet {:?} of the CDC service at {} has not answered for {seconds} s", faults.tablet, faults.url);
+        Some(Problem::new(Kind::SourceUnavailable, message))
     }
 
     async fn check_copies(&self) -> Result<(), SourceError> {

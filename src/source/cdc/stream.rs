@@ -58,7 +58,7 @@ impl Stream for CdcStream {
         if let Some(error) = &self.ended {
             return Err(error.clone());
         }
-        let keeper_gone = || Err(SourceError::Retry("the task that polls the CDC service has ended".to_owned()));
+        let keeper_gone = || Err(SourceError::Retry("the task that polls the CDC service has ended".to_owned().into()));
         self.events.recv().await.unwrap_or_else(keeper_gone).inspect_err(|error| self.ended = Some(error.clone()))
     }
 

@@ -3,14 +3,35 @@
 use super::server::failover::{self, ServerIdentity};
 use super::server::inspect::ServerFacts;
 use super::server::read_servers::Continuation;
+use super::server::slot::SlotReading;
 use super::server::upgrade::{self, Evidence, UpgradeHistory};
 use super::server::wire::ReplicationSession;
+use super::server::{citus, history};
 use super::source::PostgresSource;
 use crate::postgres::{Failure, Sql};
-use crate::record::OpId;
+use crate::problem::{Kind, Problem};
+use crate::record::{LastCommit, OpId};
 use crate::source::{Resume, SourceError};
+use std::ops::Range;
 
 impl PostgresSource {
+    /// Decodes again what lies between the slot and the checkpoint; see [`history`].
+    pub(super) async fn check_history(
+        &self,
+        slot: &SlotReading,
+        logged: LastCommit,
+        overlap: Range<u64>,
+    ) -> Result<(), SourceError> {
+        let (mut sql, server) = (self.target.session().await?, self.target.label());
+        citus::use_plain_decoder(&mut sql).await.map_err(|failure| self.at(&failure))?;
+        let found = history::last_commit(&mut sql, slot, overlap.end).await;
+        let found = found.map_err(|failure| failure.while_decoding(&server))?;
+        history::difference(logged, found, overlap.start).map_or(Ok(()), |difference| {
+            let message = format!("the server was restored or replaced, and has another history: {difference}");
+            Err(SourceError::Stop(server.problem(Kind::SourceRewound, message)))
+        })
+    }
+
     /// Whether the server that answers goes on where the log is.
     ///
     /// # Errors
@@ -24,7 +45,7 @@ impl PostgresSource {
         resume: &Resume,
     ) -> Result<Continuation, SourceError> {
         let at = |failure: Failure| self.at(&failure);
-        let stop = |why: String| SourceError::Stop(format!("{}: {why}", self.target.label()));
+        let stop = |problem: Problem| SourceError::Stop(problem.at(&self.target.label()));
         if resume.identity.is_empty() {
             return Ok(Continuation { kept: ServerIdentity { ended: 0, ..identity.clone() }.kept(), start: None });
         }
@@ -58,7 +79,7 @@ impl PostgresSource {
         let after = resume.after.term;
         if let Err(doubt) = upgrade::check_upgrade(identity, &kept, server.slot.as_ref(), after, past, known) {
             self.witness.doubt(&identity.system);
-            return Err(stop(doubt.told(identity, &kept, self.target.name(), &self.options.slot)));
+            return Err(stop(doubt.problem(identity, &kept, self.target.name(), &self.options.slot)));
         }
         self.witness.accept(&identity.system);
         tracing::info!(stream = self.target.name(), %identity, before = %kept, "the server was upgraded; the stream continues");

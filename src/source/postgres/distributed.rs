@@ -19,7 +19,7 @@ impl PostgresSource {
         let faults = citus::faults(sql, publication, gids, &tables).await.map_err(at)?;
         let Some((cause, mend)) = faults.first() else { return Ok(tables) };
         let run = if mend.is_empty() { "" } else { "; run there:\n" };
-        Err(SourceError::Stop(format!("{}: {cause}{run}{mend}", self.target.label())))
+        Err(SourceError::Stop(format!("{}: {cause}{run}{mend}", self.target.label()).into()))
     }
 
     /// Asks where the shards are, and tells the log, which hides the tables that were copied under another placement.

@@ -13,6 +13,7 @@ mod continuation;
 pub mod decoding;
 mod distributed;
 mod error;
+mod lag;
 mod retention;
 mod rows;
 mod server;

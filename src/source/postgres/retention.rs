@@ -38,7 +38,7 @@ impl PostgresSource {
     /// Why it still stands.
     pub async fn drop_slot(&self, force: bool) -> Result<DropOutcome, SourceError> {
         let (label, name) = (self.target.label(), &self.options.slot);
-        let stop = |text: String| Err(SourceError::Stop(format!("{label}: {text}")));
+        let stop = |text: String| Err(SourceError::Stop(format!("{label}: {text}").into()));
         let at = |failure: Failure| failure.at(&label);
         let mut sql = self.target.session().await?;
         for _ in 0..ATTEMPTS {

@@ -91,6 +91,6 @@ impl PostgresSource {
              FROM pg_catalog.pg_current_snapshot() s";
         let text = self.ask(async |sql| sql.text(question).await).await?.unwrap_or_default();
         let numbers = text.split_once(' ').and_then(|(oldest, next)| oldest.parse().ok().zip(next.parse().ok()));
-        numbers.ok_or_else(|| SourceError::Stop(format!("{}: {text:?} is no snapshot", self.target.label())))
+        numbers.ok_or_else(|| SourceError::Stop(format!("{}: {text:?} is no snapshot", self.target.label()).into()))
     }
 }

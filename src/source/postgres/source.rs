@@ -2,9 +2,11 @@
 
 use super::decoding::assemble::TransactionAssembler;
 use super::decoding::charset::Charset;
+use super::decoding::commit_watch::CommitWatch;
 use super::decoding::frame;
 use super::decoding::gid::GidPattern;
 use super::decoding::gid_watch::GidWatch;
+use super::lag::FlushHistory;
 use super::server::failover::ServerIdentity;
 use super::server::read_servers::{Continuation, ReadServers};
 use super::server::slot::{self, GrowingTimeout, SlotReading};
@@ -12,14 +14,17 @@ use super::server::{holders, inspect};
 use super::stream::connection::{BlockAttempts, Connection, Positions};
 use super::stream::decoded::{DecodeState, PostgresStream};
 use super::tables::copy::PostgresSnapshot;
-use super::tables::publication_watch::PublicationWatch;
-use super::tables::relation::{self, PublishedRelation};
+use super::tables::publication_watch::{Publication, PublicationWatch, Unusable};
 use super::tables::rules::{Renaming, TableRules};
+use super::tables::unpublished;
 use crate::coordinator::PublishedTable;
 use crate::flow::Retention;
 use crate::limits;
-use crate::postgres::{Failure, Sql, Target};
+use crate::postgres::definition::TableDefinition;
+use crate::postgres::{Failure, Sql, Target, quote};
+use crate::problem::{Kind, Problem};
 use crate::record::{HybridTime, Key, OpId, SourceTransactionId};
+use crate::source::tables::{Absence, SourceTables};
 use crate::source::wal::Wal;
 use crate::source::{
     Catalog, CopyReader, Keeper, NewSlot, Prepared, Probe, Resume, SlotCreationGuard, SlotHolder, Source, SourceError,
@@ -28,10 +33,11 @@ use crate::source::{
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use rand::{RngCore, SeedableRng};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
 /// One `[[source.tablets]]` of a `postgres` source.
@@ -83,6 +89,8 @@ pub struct PostgresSource {
     pub(super) too_long: Arc<AtomicBool>,
     /// What its publication had when it was looked at last.
     pub(super) look: PublicationWatch,
+    definitions: Mutex<Option<Arc<[TableDefinition]>>>,
+    flushes: Mutex<FlushHistory>,
 }
 
 impl PostgresSource {
@@ -105,6 +113,8 @@ impl PostgresSource {
             blocks: Arc::default(),
             too_long: Arc::default(),
             look: PublicationWatch::default(),
+            definitions: Mutex::default(),
+            flushes: Mutex::default(),
         })
     }
 
@@ -163,10 +173,13 @@ impl PostgresSource {
         let followed = self.followed.lock();
         match followed.as_ref().filter(|followed| !followed.is(identity)) {
             None => Ok(()),
-            Some(followed) => Err(SourceError::Retry(format!(
-                "{}: another server answers than the one that is followed: {identity} instead of {followed}",
-                self.target.label()
-            ))),
+            Some(followed) => Err(SourceError::Retry(
+                format!(
+                    "{}: another server answers than the one that is followed: {identity} instead of {followed}",
+                    self.target.label()
+                )
+                .into(),
+            )),
         }
     }
 
@@ -179,6 +192,23 @@ impl PostgresSource {
         let SourceOptions { publication, tables, .. } = &self.options;
         let (target, rules) = (self.target.clone(), Arc::clone(tables));
         Ok(Box::new(PostgresSnapshot::new(target, holder, publication, rules, position).await?))
+    }
+
+    async fn read_publication(&self) -> Result<Publication, SourceError> {
+        let (SourceOptions { publication, tables: rules, .. }, server) = (&self.options, self.target.label());
+        let read = self.ask_followed(async |sql| self.look.read(sql, publication, rules).await).await?;
+        let read = read.map_err(|unusable| match unusable {
+            Unusable::Missing => SourceError::Retry(inspect::no_publication(&server, publication)),
+            Unusable::NameClash(clash) => SourceError::Stop(server.problem(Kind::SourceError, clash)),
+        })?;
+        *self.definitions.lock() = Some(Arc::clone(&read.definitions));
+        Ok(read)
+    }
+
+    /// The server has flushed its WAL up to here by now.
+    pub(super) fn note_flushed(&self, position: u64) {
+        self.flushes.lock().record(position, Instant::now());
+        self.positions().request(position);
     }
 
     pub(super) fn positions(&self) -> parking_lot::MutexGuard<'_, Arc<Positions>> {
@@ -215,7 +245,7 @@ impl Source for PostgresSource {
     async fn evict(&self, holders: &[SlotHolder]) -> Result<(), SourceError> {
         // Without the right to do so, they end by themselves in time.
         self.ask(async |sql| holders::end(sql, holders).await).await.map_err(|error| {
-            SourceError::Retry(format!("an earlier leader's sessions at the slot could not be ended: {error}"))
+            SourceError::Retry(format!("an earlier leader's sessions at the slot could not be ended: {error}").into())
         })
     }
 
@@ -226,7 +256,7 @@ impl Source for PostgresSource {
             Some(making) => Some(Box::new(making)),
             None => {
                 let label = self.target.label();
-                return Err(SourceError::Retry(format!("{label}: another process is making slot {slot:?}")));
+                return Err(SourceError::Retry(format!("{label}: another process is making slot {slot:?}").into()));
             }
         };
         let rivals_from = self.rivals_from.load(Ordering::Relaxed);
@@ -247,14 +277,11 @@ impl Source for PostgresSource {
     }
 
     async fn publication(&self) -> Result<Option<(Vec<PublishedTable>, OpId)>, SourceError> {
-        let SourceOptions { publication, tables: rules, .. } = &self.options;
-        let look = self.ask_followed(async |sql| self.look.again(sql, publication).await);
-        let Some(mut look) = look.await? else {
-            return Err(SourceError::Retry(inspect::no_publication(&self.target.label(), publication)));
-        };
-        let clash = |clash| SourceError::Stop(format!("{}: {clash}", self.target.label()));
-        relation::keep(&mut look, rules).map_err(clash)?;
-        let tables = look.iter().map(PublishedRelation::described).collect();
+        let tables = self.read_publication().await?.tables.to_vec();
+        // The WAL may be flushed up to the middle of a record, which the stream cannot reach before the rest is.
+        if self.lag() > Duration::ZERO && self.positions().is_resting() {
+            self.nudge().await.ok();
+        }
         let flushed = self.flushed().await?.unwrap_or(OpId::ZERO);
         // In this order: whatever such a transaction changed lies below where the log ends afterwards.
         let quiet = "SELECT pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot())::text,
@@ -280,7 +307,7 @@ impl Source for PostgresSource {
         let Continuation { kept, start } = self.continues(&mut sql, &mut session, &server, &identity, &resume).await?;
         let resumes_at = start.unwrap_or(resume.after);
         // After who answers: a slot that is not there, or a position that it lost, then has its reason.
-        server.can_resume(&label, self.target.name(), slot, resumes_at.term)?;
+        server.can_resume(&label, slot, resumes_at.term)?;
         let catalog = self.renaming(catalog);
         let citus = self.open_citus(&mut sql, catalog.as_ref()).await?;
         // Within a term the server cannot resume: it sends that transaction again, and the rest is dropped here.
@@ -292,19 +319,20 @@ impl Source for PostgresSource {
         }
         let forgotten = server.slot.as_ref().map_or(0, |slot| slot.confirmed);
         let resumed_at = resumes_at.term.saturating_sub(u64::from(resumes_at.index != u64::MAX)).max(forgotten);
+        let too_long = self.too_long.clone();
+        let reading = SlotReading { slot: slot.clone(), publication: publication.clone(), in_binary, too_long };
+        if let Some(logged) = resume.last_commit.filter(|_| forgotten < resumed_at) {
+            self.check_history(&reading, logged, forgotten..resumed_at).await?;
+        }
         session.watch_behind(resumed_at).await.map_err(|failure| self.at(&failure))?;
         let positions = Arc::new(Positions::default());
+        positions.set_reached(resumed_at);
         let (sender, groups) = mpsc::channel(limits::FRAME_GROUPS);
         let mut connection = Connection {
             target: self.target.clone(),
             identity: identity.clone(),
             session,
-            reading: SlotReading {
-                slot: slot.clone(),
-                publication: publication.clone(),
-                in_binary,
-                too_long: self.too_long.clone(),
-            },
+            reading,
             positions: positions.clone(),
             groups: sender,
             received: after,
@@ -341,6 +369,7 @@ impl Source for PostgresSource {
             sql: Some(sql),
             assembler: TransactionAssembler::new(self.target.name(), gids.clone(), number, &resume),
             state: DecodeState::new(in_binary.then(|| self.too_long.clone()), charset),
+            commits: CommitWatch::new(resumed_at, resume.last_commit),
             identity: kept,
             start,
             backlog_end: OpId::end_of_term(server.flushed),
@@ -380,15 +409,31 @@ impl Probe for PostgresSource {
         Some(self)
     }
 
+    fn tables(&self) -> Option<&dyn SourceTables> {
+        Some(self)
+    }
+
     fn remark(&self) -> Option<String> {
         self.options.gid_watch.remark()
+    }
+
+    fn lag(&self) -> Duration {
+        let reached = self.positions().reached();
+        self.flushes.lock().lag(reached, Instant::now())
+    }
+
+    fn silence(&self) -> Option<Problem> {
+        let warning = self.positions().standby_warning().filter(|_| self.lag() > Duration::ZERO)?;
+        let problem =
+            self.target.label().problem(Kind::SourceWaitsForStandby, format!("it sends no changes: {warning}"));
+        Some(problem.with_remedy("start that standby, or remove its slot from synchronized_standby_slots and reload"))
     }
 
     async fn flushed(&self) -> Result<Option<OpId>, SourceError> {
         let asked = self.ask_followed(async |sql| sql.text("SELECT pg_catalog.pg_current_wal_flush_lsn()").await);
         let text = asked.await?;
         let position = text.as_deref().and_then(frame::parse_lsn).unwrap_or_default();
-        self.positions().request(position);
+        self.note_flushed(position);
         Ok(Some(OpId::end_of_term(position)))
     }
 
@@ -414,6 +459,8 @@ impl Probe for PostgresSource {
     }
 
     async fn retention(&self) -> Result<Option<Retention>, SourceError> {
+        // While tables are copied, nobody else asks.
+        self.flushed().await.ok();
         self.held_back().await
     }
 
@@ -432,5 +479,32 @@ impl Probe for PostgresSource {
     async fn nudge(&self) -> Result<(), SourceError> {
         self.ask(async |sql| sql.text(super::wal::MARK).await).await?;
         Ok(())
+    }
+}
+
+#[async_trait]
+impl SourceTables for PostgresSource {
+    async fn definitions(&self) -> Result<Arc<[TableDefinition]>, SourceError> {
+        Ok(self.read_publication().await?.definitions)
+    }
+
+    fn last_definitions(&self) -> Option<Arc<[TableDefinition]>> {
+        self.definitions.lock().clone()
+    }
+
+    async fn absences(&self, names: &[String]) -> Result<BTreeMap<String, Absence>, SourceError> {
+        let (SourceOptions { publication, tables: rules, .. }, server) = (&self.options, self.target.label());
+        self.ask_followed(async |sql| unpublished::absences(sql, &server, publication, rules, names).await).await
+    }
+
+    fn restricted(&self) -> Problem {
+        let publication = &self.options.publication;
+        let message = format!("publication {publication:?} has stopped sending some kinds of changes");
+        (self.target.label().problem(Kind::PublicationRestricted, message))
+            .with_remedy("if that is intended, say so with `untorn skip --table '*'`; otherwise send them again")
+            .with_sql(format!(
+                "ALTER PUBLICATION {} SET (publish = 'insert, update, delete, truncate');",
+                quote(publication)
+            ))
     }
 }

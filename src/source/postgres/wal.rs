@@ -46,11 +46,11 @@ impl Wal for PostgresSource {
             ),
             _ => return Ok(()),
         };
-        Err(SourceError::Stop(format!("{}: {fault}", self.target.label())))
+        Err(SourceError::Stop(format!("{}: {fault}", self.target.label()).into()))
     }
 
     async fn archive(&self, mark: &WalMark, deadline: Instant) -> Result<(), SourceError> {
-        let failed = |what: String| SourceError::Retry(format!("{}: {what}", self.target.label()));
+        let failed = |what: String| SourceError::Retry(format!("{}: {what}", self.target.label()).into());
         let mut switched: Option<Instant> = None;
         loop {
             let Archiver { needed, last, failing } =

@@ -35,7 +35,7 @@ impl<S: Store> TabletWals<S> {
 fn unserved(error: TabletError) -> ChangeLogError {
     match error {
         TabletError::TooOld { .. } => ChangeLogError::TooOld(error.to_string()),
-        TabletError::Indeterminate(why) => ChangeLogError::Unavailable(why),
+        TabletError::Indeterminate(why) => ChangeLogError::Unavailable(why.to_string()),
         _ => ChangeLogError::Unavailable(error.to_string()),
     }
 }

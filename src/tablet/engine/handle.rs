@@ -39,9 +39,9 @@ impl<S: Store> Engine<S> {
         let wait = tokio::time::timeout(Duration::from_millis(READ_WAIT_MS), heard.wait_for(|heard| *heard >= wanted));
         wait.await.map(drop).map_err(|_| {
             let heard = *self.shared.heard.borrow();
-            TabletError::Indeterminate(format!(
-                "it has heard the log up to {heard} and waited {READ_WAIT_MS} ms for {wanted}"
-            ))
+            TabletError::Indeterminate(
+                format!("it has heard the log up to {heard} and waited {READ_WAIT_MS} ms for {wanted}").into(),
+            )
         })
     }
 

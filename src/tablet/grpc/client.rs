@@ -54,10 +54,10 @@ impl GrpcTablet {
     fn request<T: Message>(&self, message: T) -> Result<Request<T>, TabletError> {
         let bytes = message.encoded_len();
         if bytes > GRPC_ROWS_BYTES_MAX {
-            return Err(TabletError::Refused(format!(
-                "{bytes} bytes for tablet {} are above the {GRPC_ROWS_BYTES_MAX} of a message",
-                self.tablet
-            )));
+            return Err(TabletError::Refused(
+                format!("{bytes} bytes for tablet {} are above the {GRPC_ROWS_BYTES_MAX} of a message", self.tablet)
+                    .into(),
+            ));
         }
         let mut request = Request::new(message);
         request.set_timeout(Duration::from_millis(CALL_MS));
@@ -72,13 +72,13 @@ impl GrpcTablet {
     {
         let response = whole(call).await.map_err(|status| match from_status(&status) {
             TabletError::Indeterminate(why) => {
-                TabletError::Indeterminate(format!("tablet {} at {}: {why}", self.tablet, self.url))
+                TabletError::Indeterminate(format!("tablet {} at {}: {why}", self.tablet, self.url).into())
             }
             error => error,
         })?;
         response.into_inner().try_into().map_err(|fault| {
             let fault = Malformed::from(fault);
-            TabletError::Indeterminate(format!("tablet {} at {} answered a {fault}", self.tablet, self.url))
+            TabletError::Indeterminate(format!("tablet {} at {} answered a {fault}", self.tablet, self.url).into())
         })
     }
 }

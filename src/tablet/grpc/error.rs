@@ -34,7 +34,7 @@ pub fn to_status(error: TabletError) -> Status {
         }
         TabletError::Fenced { held } => Error::Fenced(held.0),
         TabletError::ChunksLost(why) => Error::ChunksLost(why),
-        TabletError::Refused(why) => Error::Refused(why),
+        TabletError::Refused(why) => Error::Refused(why.to_string()),
         TabletError::RefusedWrite(write) => Error::Refused(write.to_string()),
         TabletError::LacksRow { stream, table, key } => {
             Error::LacksRow(pb::LacksRow { stream: stream.0, table: table.0, key })
@@ -43,7 +43,7 @@ pub fn to_status(error: TabletError) -> Status {
             Error::WrittenTwice(pb::WrittenTwice { table, key, first: first.0 })
         }
         TabletError::TooOld { asked, kept } => Error::TooOld(pb::TooOld { asked, kept }),
-        TabletError::Indeterminate(why) => Error::Indeterminate(why),
+        TabletError::Indeterminate(why) => Error::Indeterminate(why.to_string()),
         TabletError::Poisoned(why) => Error::Poisoned(why),
     };
     Status::with_details(code, text, pb::TabletError { error: Some(error) }.encode_to_vec().into())
@@ -51,7 +51,7 @@ pub fn to_status(error: TabletError) -> Status {
 
 /// The status of a request that does not say what it must.
 pub fn malformed(fault: Malformed) -> Status {
-    to_status(TabletError::Refused(fault.to_string()))
+    to_status(TabletError::Refused(fault.to_string().into()))
 }
 
 /// The error that a status carries. One without the details is no tablet's answer, so nothing is known of the call.
@@ -67,7 +67,7 @@ pub fn from_status(status: &Status) -> TabletError {
             }
             Error::Fenced(held) => TabletError::Fenced { held: Epoch(held) },
             Error::ChunksLost(why) => TabletError::ChunksLost(why),
-            Error::Refused(why) => TabletError::Refused(why),
+            Error::Refused(why) => TabletError::Refused(why.into()),
             Error::WrittenTwice(pb::WrittenTwice { table, key, first }) => {
                 TabletError::WrittenTwice { table, key, first: SourceTabletId(first) }
             }
@@ -75,9 +75,9 @@ pub fn from_status(status: &Status) -> TabletError {
                 TabletError::LacksRow { stream: SourceTabletId(stream), table: TableId(table), key }
             }
             Error::TooOld(pb::TooOld { asked, kept }) => TabletError::TooOld { asked, kept },
-            Error::Indeterminate(why) => TabletError::Indeterminate(why),
+            Error::Indeterminate(why) => TabletError::Indeterminate(why.into()),
             Error::Poisoned(why) => TabletError::Poisoned(why),
         })
     };
-    typed().unwrap_or_else(|| TabletError::Indeterminate(describe(status)))
+    typed().unwrap_or_else(|| TabletError::Indeterminate(describe(status).into()))
 }

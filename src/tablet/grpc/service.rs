@@ -32,7 +32,7 @@ impl TabletHandler {
         self.tablets.get(name).map(Arc::as_ref).ok_or_else(|| {
             let names: Vec<&str> = self.tablets.keys().map(String::as_str).collect();
             let names = names.join(", ");
-            to_status(TabletError::Refused(format!("no tablet is named {name:?} here, only {names}")))
+            to_status(TabletError::Refused(format!("no tablet is named {name:?} here, only {names}").into()))
         })
     }
 }

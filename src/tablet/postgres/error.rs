@@ -1,65 +1,51 @@
-//! What a replica server refuses or cannot do now: what it means, and how to mend it.
+//! What a replica server refuses or cannot do now: what it means, and how to fix it.
 
 use crate::postgres::{Failure, quote};
+use crate::problem::{Kind, Problem, Server};
 use crate::tablet::TabletError;
+use crate::tablet::postgres::tables::shape::TableShape;
+use std::sync::Arc;
 
 /// What the server did not say, but was told of it: a row that is needed is not there. PostgreSQL's code for "no data".
 pub(crate) const NO_ROW: &str = "02000";
 
-/// What the server said, sorted.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum ServerError {
-    /// It passes, or somebody mends it at the server: tried again and again.
-    Transient(String),
-    /// The role lacks a right.
-    MissingRight(String),
-    /// Rows are refused, or something else that the same statement will meet again.
-    Refused(String),
+/// untorn's own code for a TRUNCATE of a table that several sources write to.
+pub(crate) const SHARED_TRUNCATE: &str = "UN002";
+
+/// Whether the error passes, or is fixed at the server: then the statement is tried again and again.
+fn is_transient(code: &str) -> bool {
+    ["", "25006", "55P03", "57P01", "57P02", "57P03", "28P01", "28000", "57014", "40001", "40P01", "55006"]
+        .contains(&code)
+        || ["08", "53", "58", "XX"].iter().any(|class| code.starts_with(class))
 }
 
-impl ServerError {
-    /// Sorts what the server said.
-    #[must_use]
-    pub fn of(failure: &Failure) -> Self {
-        let Failure { code, message } = failure;
-        match code.as_str() {
-            "" => Self::Transient(format!("no connection: {message}")),
-            "25006" => Self::Transient(format!("the server is read-only: {message}")),
-            "53100" => Self::Transient(format!("the server's disk is full: {message}")),
-            "55P03" => Self::Transient(format!("a session holds a lock that is needed: {message}")),
-            "57P01" | "57P02" | "57P03" => Self::Transient(format!("the server restarts: {message}")),
-            "28P01" | "28000" => Self::Transient(format!(
-                "the server rejected the login: {message}; check the user, the password in the URL, password_file or \
-                 PGPASSFILE, and pg_hba.conf"
-            )),
-            "57014" | "40001" | "40P01" | "55006" => Self::Transient(message.clone()),
-            code if ["08", "53", "58", "XX"].iter().any(|class| code.starts_with(class)) => {
-                Self::Transient(format!("{message} (SQLSTATE {code})"))
-            }
-            "42501" => Self::MissingRight(message.clone()),
-            code => Self::Refused(format!("{message} (SQLSTATE {code})")),
+/// What a server's error means, as far as that can be told without asking the server.
+pub(crate) fn problem(failure: &Failure, server: &Server, role: &str) -> Problem {
+    let Failure { code, message, origin } = failure;
+    let unavailable = |what: &str| server.problem(Kind::ReplicaUnavailable, format!("{what}{message}"));
+    let coded = format!("{message} (SQLSTATE {code})");
+    match code.as_str() {
+        "" => unavailable("no connection: "),
+        "25006" => unavailable("the server is read-only: "),
+        "53100" => unavailable("the server's disk is full: "),
+        "55P03" => unavailable("a session holds a lock that is needed: "),
+        "57P01" | "57P02" | "57P03" => unavailable("the server restarts: "),
+        "28P01" | "28000" => unavailable("the server rejected the login: ")
+            .with_remedy("check the user, the password in the URL, password_file or PGPASSFILE, and pg_hba.conf"),
+        "57014" | "40001" | "40P01" | "55006" => unavailable(""),
+        code if is_transient(code) => server.problem(Kind::ReplicaUnavailable, coded),
+        "42501" if ["check_enable_rls", "ExecWithCheckOptions"].contains(&&*origin.routine) => {
+            server.problem(Kind::ReplicaPrivilege, message).with_sql(format!("ALTER ROLE {} BYPASSRLS;", quote(role)))
         }
+        "42501" => server.problem(Kind::ReplicaPrivilege, message).with_sql(grants(role)),
+        _ => server.problem(Kind::RowRefused, coded),
     }
+}
 
-    /// As the tablet answers it.
-    #[must_use]
-    pub fn at(self, server: &str, role: &str) -> TabletError {
-        match self {
-            Self::Transient(what) => TabletError::Indeterminate(format!("{server}: {what}")),
-            Self::MissingRight(what) if what.contains("row-level security") => {
-                TabletError::Refused(format!("{server}: {what}; run there:\nALTER ROLE {} BYPASSRLS;", quote(role)))
-            }
-            // The message does not name the table's schema.
-            Self::MissingRight(what) if what.starts_with("permission denied for table") => {
-                TabletError::Refused(format!(
-                    "{server}: {what}; grant {} SELECT, INSERT, UPDATE and DELETE on it (untorn check --connect prints the SQL)",
-                    quote(role)
-                ))
-            }
-            Self::MissingRight(what) => TabletError::Refused(format!("{server}: {what}; run there:\n{}", grants(role))),
-            Self::Refused(what) => TabletError::Refused(format!("{server}: {what}")),
-        }
-    }
+/// The same, as the tablet answers it.
+pub(crate) fn tablet_error(failure: &Failure, server: &Server, role: &str) -> TabletError {
+    let problem = problem(failure, server, role);
+    if is_transient(&failure.code) { TabletError::Indeterminate(problem) } else { TabletError::Refused(problem) }
 }
 
 /// The rights that a role needs at a replica server. Other schemas than `public` are named by whoever looks at the tables.
@@ -93,6 +79,8 @@ pub(crate) enum ReplicaError {
     Tablet(TabletError),
     /// The server said so, to a statement.
     Server(StatementError),
+    /// The server said so to rows of a copy. They are no transaction's, so nobody can skip them.
+    Copy(Arc<TableShape>, Failure),
     /// The progress row is not where it was, or somebody else's.
     ProgressMoved,
 }
@@ -117,5 +105,5 @@ impl From<StatementError> for ReplicaError {
 
 /// Whether the server refused rows, so that the one is to be found.
 pub(crate) fn is_refusal(failure: &Failure) -> bool {
-    matches!(ServerError::of(failure), ServerError::Refused(_))
+    !is_transient(&failure.code) && failure.code != "42501"
 }

@@ -90,15 +90,19 @@ pub use state::{PostgresTablet, ReplicaOptions};
 pub use tables::find::MissingPolicy;
 pub use tables::types::{Types, types};
 
+use crate::postgres::Target;
+use crate::problem::Kind;
 use crate::record::{Epoch, Key, LogPosition, ReplicaTabletId, Row, SourceTabletId, TableSchema, TransactionId};
 use crate::tablet::positions::PositionTable;
+use crate::tablet::schema::ReplicaSchema;
 use crate::tablet::store::Store;
 use crate::tablet::{
     Announced, Applied, ApplyBatch, ChunkBatch, CopyBatch, DropChunks, FillRequest, LogBinding, ProvisionalBatch,
-    ReadPage, ReadRequest, Releases, Stored, StreamMark, TabletError, TabletLeader, TabletSnapshot, TabletStats,
+    ReadPage, ReadRequest, Releases, SkipEffects, Stored, StreamMark, TabletError, TabletLeader, TabletSnapshot,
+    TabletStats,
 };
 use async_trait::async_trait;
-use error::ServerError;
+use error::tablet_error;
 use futures::future::OptionFuture;
 use sessions::positions::PositionSessions;
 use sessions::take_over::Owner;
@@ -121,17 +125,17 @@ impl<S: Store> TabletLeader for PostgresTablet<S> {
             Ok(true) => server.session = Some(session),
             // The next session says who it is, or what is the matter.
             Ok(false) => server.session = Some(self.session(&mut server).await?),
-            Err(failure) => return Err(ServerError::of(&failure).at(session.label(), session.role())),
+            Err(failure) => return Err(tablet_error(&failure, session.label(), session.role())),
         }
         let told = self.staging.applied_at_server().await?;
         if server.progress.position < told {
-            return Err(TabletError::Refused(format!(
-                "{}: the server has applied the log up to {} only, but was durably at {}: it lost what it had committed, \
-                 perhaps by being restored; set up the replica again from a new copy",
-                self.servers.label(),
-                server.progress.position,
-                told
-            )));
+            let message = format!(
+                "the server has applied the log up to {} only, but was durably at {told}: it lost what it had committed, \
+                 perhaps by being restored",
+                server.progress.position
+            );
+            let label = self.servers.targets().next().map(Target::label).unwrap_or_default();
+            return Err(TabletError::Refused(label.problem(Kind::ReplicaLost, message)));
         }
         server.unforgotten.clear();
         // An answer may have been lost to what showed another part.
@@ -220,7 +224,7 @@ impl<S: Store> TabletLeader for PostgresTablet<S> {
         self.staging.stats().await
     }
 
-    async fn skip(&self, transaction: TransactionId) -> Result<Vec<TransactionId>, TabletError> {
+    async fn skip(&self, transaction: TransactionId) -> Result<SkipEffects, TabletError> {
         let mut server = self.server.lock().await;
         self.give_up(&mut server, transaction).await
     }
@@ -253,6 +257,10 @@ impl<S: Store> TabletLeader for PostgresTablet<S> {
 
     fn shows(&self, position: LogPosition) -> bool {
         *self.shown.borrow() >= position
+    }
+
+    fn schema(&self) -> Option<&dyn ReplicaSchema> {
+        Some(self)
     }
 
     fn keeps_versions(&self) -> bool {

@@ -1,6 +1,6 @@
 //! Reading a table at the moment that the server shows: one transaction that sees one snapshot, as it comes.
 
-use super::error::ServerError;
+use super::error::tablet_error;
 use super::sessions::citus;
 use super::state::PostgresTablet;
 use super::tables::catalogue::rows_at;
@@ -26,7 +26,7 @@ const AGAIN_AFTER: Duration = Duration::from_millis(3);
 /// A moment of one table at one server.
 struct ServerSnapshot {
     sql: Sql,
-    label: String,
+    label: crate::problem::Server,
     role: String,
     schema: TableSchema,
     position: LogPosition,
@@ -50,11 +50,14 @@ impl<S: Store> PostgresTablet<S> {
         let position = match waited.await {
             Ok(Ok(position)) => *position,
             _ => {
-                return Err(TabletError::Indeterminate(format!(
-                    "{}: it has applied the log up to {} and {at} was waited for; status says why",
-                    self.servers.label(),
-                    *self.shown.borrow()
-                )));
+                return Err(TabletError::Indeterminate(
+                    format!(
+                        "{}: it has applied the log up to {} and {at} was waited for; status says why",
+                        self.servers.label(),
+                        *self.shown.borrow()
+                    )
+                    .into(),
+                ));
             }
         };
         let sharding = self.servers.sharding(&schema)?;
@@ -67,7 +70,7 @@ impl<S: Store> PostgresTablet<S> {
         let (mut moments, mut holder) = (Vec::new(), None);
         for target in sharding.servers().iter().filter_map(|server| self.servers.targets().nth(*server)) {
             let (label, role) = (target.label(), target.user().to_owned());
-            let failed = |failure| ServerError::of(&failure).at(&label, &role);
+            let failed = |failure| tablet_error(&failure, &label, &role);
             // As the source's texts are.
             let mut sql = target.sql_with(&[settings::IN_FULL]).await.map_err(failed)?;
             if keys.is_some() {
@@ -95,11 +98,14 @@ impl<S: Store> PostgresTablet<S> {
             }
             // Some had committed a release, and others not yet: their moments are not one.
             if Instant::now() > deadline {
-                return Err(TabletError::Indeterminate(format!(
-                    "{}: they commit releases too fast to read table {} at one moment",
-                    self.servers.label(),
-                    schema.name
-                )));
+                return Err(TabletError::Indeterminate(
+                    format!(
+                        "{}: they commit releases too fast to read table {} at one moment",
+                        self.servers.label(),
+                        schema.name
+                    )
+                    .into(),
+                ));
             }
             tokio::time::sleep(AGAIN_AFTER).await;
             try_join_all(moments.iter_mut().map(ServerSnapshot::end)).await?;
@@ -134,17 +140,17 @@ impl ServerSnapshot {
     /// Begins a snapshot, and answers which position of the log it shows.
     async fn begin(&mut self) -> Result<Option<String>, TabletError> {
         let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SELECT position FROM untorn.progress";
-        self.sql.text(begin).await.map_err(|failure| ServerError::of(&failure).at(&self.label, &self.role))
+        self.sql.text(begin).await.map_err(|failure| tablet_error(&failure, &self.label, &self.role))
     }
 
     async fn end(&mut self) -> Result<(), TabletError> {
         let ended = self.sql.text("ROLLBACK").await;
-        ended.map(|_| ()).map_err(|failure| ServerError::of(&failure).at(&self.label, &self.role))
+        ended.map(|_| ()).map_err(|failure| tablet_error(&failure, &self.label, &self.role))
     }
 
     /// The next rows; none once all of them came. They are copied, because a database without an encoding holds any bytes.
     async fn next(&mut self) -> Result<Vec<VersionedRow>, TabletError> {
-        let failed = |failure| ServerError::of(&failure).at(&self.label, &self.role);
+        let failed = |failure| tablet_error(&failure, &self.label, &self.role);
         let copy = match &mut self.copy {
             Some(copy) => copy,
             none => {
@@ -166,7 +172,7 @@ impl ServerSnapshot {
 
 /// A row from a line of a copy.
 fn row(schema: &TableSchema, position: LogPosition, line: &Bytes) -> Result<VersionedRow, TabletError> {
-    let cells = copied::cells(line, schema.columns.len()).map_err(TabletError::Indeterminate)?;
+    let cells = copied::cells(line, schema.columns.len()).map_err(|cause| TabletError::Indeterminate(cause.into()))?;
     let of_key = schema.columns.iter().zip(&cells).filter(|(column, _)| column.key);
     let key = Key::from_columns(of_key.map(|(_, cell)| match cell {
         Cell::Text(text) => &text[..],

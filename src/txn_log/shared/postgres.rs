@@ -249,7 +249,7 @@ fn value(row: &Row) -> Result<Bytes, LogError> {
     column(row, 0).map(Bytes::copy_from_slice)
 }
 
-fn failed(Failure { code, message }: Failure) -> LogError {
+fn failed(Failure { code, message, .. }: Failure) -> LogError {
     let mend = match code.as_str() {
         "" => CHECK_ADDRESS,
         "28000" | "28P01" => "check the user in log.url, log.password_file and the server's pg_hba.conf",

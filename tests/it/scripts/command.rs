@@ -180,7 +180,7 @@ fn command(world: &mut World, word: &str, rest: &str) -> Result<(), String> {
                 return Err("refuses TABLET POSITION CAUSE".into());
             };
             let (tablet, position) = (world.tablet(tablet)?, LogPosition(number(position)?));
-            world.machine().handle_refused(tablet, position, None, cause.to_owned());
+            world.machine().handle_refused(tablet, position, None, cause.to_owned().into());
         }
         "handed" => {
             let tablet = world.tablet(rest)?;
@@ -234,7 +234,7 @@ fn command(world: &mut World, word: &str, rest: &str) -> Result<(), String> {
         "stopped" => {
             let (name, cause) = rest.split_once(' ').ok_or("stopped STREAM CAUSE")?;
             let stream = world.stream(name)?.number;
-            world.machine().handle_stream_stopped(stream, Some(cause.to_owned()));
+            world.machine().handle_stream_stopped(stream, Some(cause.to_owned().into()));
         }
         "tick" => {
             let millis = number(rest.strip_suffix("ms").ok_or("tick 100ms")?)?;

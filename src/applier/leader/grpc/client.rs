@@ -82,13 +82,14 @@ impl TransactionLeader for GrpcLeader {
         let OpenStreamRequest { puller, held, found } = taker;
         let (name, held) = (name.to_owned(), held.map(|epoch| epoch.0));
         let (found, unknown) = found.map_or_else(|unknown| (None, Some(unknown)), |found| (found, None));
+        let unknown = unknown.map(|problem| problem.to_string());
         let message = pb::OpenStreamRequest { name, puller, held, found, unknown };
         let opened = self.answer(self.client().open_stream(request(message))).await?;
         opened.try_into().map_err(|fault| self.unavailable(fault))
     }
 
     async fn report(&self, report: Report) -> Result<Reported, LeaderError> {
-        let bytes = encoded(&report).map_err(|fault| LeaderError::Stop(fault.to_string()))?;
+        let bytes = encoded(&report).map_err(|fault| LeaderError::Stop(fault.to_string().into()))?;
         let message = pb::ReportRequest { report: bytes };
         let reported = self.answer(self.client().report(request(message))).await?;
         reported.try_into().map_err(|fault| self.unavailable(fault))
@@ -157,7 +158,8 @@ impl TransactionLeader for GrpcLeader {
     async fn leave_out(&self, puller: PullerId, left_out: LeftOut) -> Result<(), LeaderError> {
         let LeftOut { table, end, cause, asks } = left_out;
         let (stream, puller) = (puller.stream.0, puller.epoch.0);
-        let message = pb::LeaveOutRequest { stream, puller, table, end: end.map(Into::into), cause, asks };
+        let message =
+            pb::LeaveOutRequest { stream, puller, table, end: end.map(Into::into), cause: cause.to_string(), asks };
         let pb::LeaveOutResponse {} = self.answer(self.client().leave_out(request(message))).await?;
         Ok(())
     }
@@ -169,7 +171,7 @@ impl TransactionLeader for GrpcLeader {
     }
 
     async fn notify(&self, puller: PullerId, notice: Notice) -> Result<Noted, LeaderError> {
-        let notice = encoded(&notice).map_err(|fault| LeaderError::Stop(fault.to_string()))?;
+        let notice = encoded(&notice).map_err(|fault| LeaderError::Stop(fault.to_string().into()))?;
         let message = pb::NotifyRequest { stream: puller.stream.0, puller: puller.epoch.0, notice };
         let noted = self.answer(self.client().notify(request(message))).await?;
         decoded("answer", &noted.answer).map_err(|fault| self.unavailable(fault))

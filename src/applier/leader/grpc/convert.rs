@@ -4,6 +4,7 @@ use super::super::contract::{Directives, Reported, StreamOpened, StreamState};
 use crate::coordinator::{
     CommitOrder, FORMAT_VERSION, MappedTablet, PublishedColumn, PublishedTable, TabletMap, Terms,
 };
+use crate::proto::problem::received;
 use crate::proto::transaction as pb;
 use crate::proto::wire::{Malformed, op_id, required};
 use crate::record::codec;
@@ -64,15 +65,19 @@ impl TryFrom<pb::PublishedTable> for PublishedTable {
 
 impl From<StreamState> for pb::StreamState {
     fn from(state: StreamState) -> Self {
+        let problem = match &state {
+            StreamState::Waiting { cause } | StreamState::Stopped { cause } => Some(cause.clone().into()),
+            _ => None,
+        };
         let state = match state {
             StreamState::NotPolled => pb::stream_state::State::NotPolled(pb::NotPolled {}),
             StreamState::Copying { rows, total } => pb::stream_state::State::Copying(pb::Copying { rows, total }),
             StreamState::Running => pb::stream_state::State::Running(pb::Running {}),
-            StreamState::Waiting { cause } => pb::stream_state::State::Waiting(cause),
+            StreamState::Waiting { cause } => pb::stream_state::State::Waiting(cause.to_string()),
             StreamState::BackPressure { tablet } => pb::stream_state::State::BackPressure(tablet),
-            StreamState::Stopped { cause } => pb::stream_state::State::Stopped(cause),
+            StreamState::Stopped { cause } => pb::stream_state::State::Stopped(cause.to_string()),
         };
-        Self { state: Some(state) }
+        Self { state: Some(state), problem }
     }
 }
 
@@ -84,9 +89,9 @@ impl TryFrom<pb::StreamState> for StreamState {
             pb::stream_state::State::NotPolled(pb::NotPolled {}) => Self::NotPolled,
             pb::stream_state::State::Copying(pb::Copying { rows, total }) => Self::Copying { rows, total },
             pb::stream_state::State::Running(pb::Running {}) => Self::Running,
-            pb::stream_state::State::Waiting(cause) => Self::Waiting { cause },
+            pb::stream_state::State::Waiting(cause) => Self::Waiting { cause: received(state.problem, cause) },
             pb::stream_state::State::BackPressure(tablet) => Self::BackPressure { tablet },
-            pb::stream_state::State::Stopped(cause) => Self::Stopped { cause },
+            pb::stream_state::State::Stopped(cause) => Self::Stopped { cause: received(state.problem, cause) },
         })
     }
 }
@@ -186,6 +191,7 @@ impl From<StreamOpened> for pb::OpenStreamResponse {
     fn from(opened: StreamOpened) -> Self {
         let resume = opened.resume;
         let resume = pb::Resume {
+            last_commit: resume.last_commit.and_then(|commit| encoded(&commit).ok()).unwrap_or_default(),
             identity: resume.identity,
             after: Some(resume.after.into()),
             relied_on: Some(resume.relied_on.into()),
@@ -228,6 +234,9 @@ impl TryFrom<pb::OpenStreamResponse> for StreamOpened {
             relied_on: resume.relied_on.map(Into::into).unwrap_or_default(),
             open_branches: resume.open_branches.into_iter().map(OpenBranch::try_from).collect::<Result<_, _>>()?,
             terms: terms_from(&resume.terms)?,
+            last_commit: (!resume.last_commit.is_empty())
+                .then(|| decoded("last_commit", &resume.last_commit))
+                .transpose()?,
             ..Resume::default()
         };
         let stored = |mark: pb::StoredMark| -> Result<(ReplicaTabletId, OpId), Malformed> {

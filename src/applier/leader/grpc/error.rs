@@ -23,8 +23,8 @@ pub fn to_status(error: LeaderError) -> Status {
             Error::OutOfOrder(pb::OutOfOrder { held: Some(held.into()), follows: Some(follows.into()) })
         }
         LeaderError::Fenced(why) => Error::Fenced(why),
-        LeaderError::Stop(why) => Error::Stop(why),
-        LeaderError::Refused(why) => Error::Refused(why),
+        LeaderError::Stop(why) => Error::Stop(why.to_string()),
+        LeaderError::Refused(why) => Error::Refused(why.to_string()),
         LeaderError::Unavailable(why) => Error::Unavailable(why),
     };
     Status::with_details(code, text, pb::LeaderError { error: Some(error) }.encode_to_vec().into())
@@ -32,7 +32,7 @@ pub fn to_status(error: LeaderError) -> Status {
 
 /// The status of a request that does not say what it must.
 pub fn malformed(fault: Malformed) -> Status {
-    to_status(LeaderError::Stop(fault.to_string()))
+    to_status(LeaderError::Stop(fault.to_string().into()))
 }
 
 /// The error that a status carries. One without the details is no leader's answer.
@@ -44,8 +44,8 @@ pub fn from_status(status: &Status) -> LeaderError {
                 LeaderError::OutOfOrder { held: error.held?.into(), follows: error.follows?.into() }
             }
             Error::Fenced(why) => LeaderError::Fenced(why),
-            Error::Stop(why) => LeaderError::Stop(why),
-            Error::Refused(why) => LeaderError::Refused(why),
+            Error::Stop(why) => LeaderError::Stop(why.into()),
+            Error::Refused(why) => LeaderError::Refused(why.into()),
             Error::Unavailable(why) => LeaderError::Unavailable(why),
         })
     };

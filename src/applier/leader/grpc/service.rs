@@ -66,7 +66,11 @@ impl TransactionService for Service {
         request: Request<pb::OpenStreamRequest>,
     ) -> Result<Response<pb::OpenStreamResponse>, Status> {
         let pb::OpenStreamRequest { name, puller, held, found, unknown } = request.into_inner();
-        let taker = OpenStreamRequest { puller, held: held.map(Epoch), found: unknown.map_or(Ok(found), Err) };
+        let taker = OpenStreamRequest {
+            puller,
+            held: held.map(Epoch),
+            found: unknown.map_or(Ok(found), |cause| Err(cause.into())),
+        };
         let opened = self.leader()?.open_stream(&name, taker).await.map_err(to_status)?;
         self.order.opened(opened.stream, opened.puller, opened.resume.after);
         Ok(Response::new(opened.into()))
@@ -131,7 +135,7 @@ impl TransactionService for Service {
 
     async fn leave_out(&self, request: Request<pb::LeaveOutRequest>) -> Result<Response<pb::LeaveOutResponse>, Status> {
         let pb::LeaveOutRequest { stream, puller: epoch, table, end, cause, asks } = request.into_inner();
-        let left_out = LeftOut { table, end: end.map(Into::into), cause, asks };
+        let left_out = LeftOut { table, end: end.map(Into::into), cause: cause.into(), asks };
         self.leader()?.leave_out(puller(stream, epoch), left_out).await.map_err(to_status)?;
         Ok(Response::new(pb::LeaveOutResponse {}))
     }

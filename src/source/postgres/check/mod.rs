@@ -58,13 +58,13 @@ impl PostgresSource {
     pub async fn check(&self) -> Result<Checked, SourceError> {
         let label = self.target.label();
         let mut sql = self.target.session().await?;
-        let mut findings = Findings { server: label.clone(), all: Vec::new() };
+        let mut findings = Findings { server: label.to_string(), all: Vec::new(), unreadable_tables: 0 };
         let mut checked = Checked { database: self.target.database().to_owned(), ..Checked::default() };
         let has_session = self.replicates(&mut findings, &mut checked).await;
         let asked = self.inspect(&mut sql, has_session, &mut findings, &mut checked).await;
         asked.map_err(|failure| failure.at(&label))?;
         // A table that may not be read has its shape all the same, so the replica is asked for it in the same round.
-        if !findings.all.iter().any(|finding| finding.fault && !finding.sql.starts_with("GRANT SELECT")) {
+        if findings.all.iter().filter(|finding| finding.fault).count() == findings.unreadable_tables {
             checked.tables = self.shapes(&mut sql).await?;
         }
         checked.findings = findings.all;
@@ -98,11 +98,16 @@ impl PostgresSource {
     async fn watch_gids(&self, sql: &mut Sql) -> Result<(), Failure> {
         let prepared = "SELECT gid FROM pg_catalog.pg_prepared_xacts WHERE database = pg_catalog.current_database()
              ORDER BY prepared DESC LIMIT 20";
+        let mut sightings = std::collections::BTreeMap::<String, usize>::new();
         for _ in 0..GID_LOOKS {
             for row in sql.query(prepared, &[]).await? {
-                self.options.gid_watch.saw(&self.options.gids, self.target.name(), row.get(0));
+                *sightings.entry(row.get(0)).or_default() += 1;
             }
             tokio::time::sleep(BETWEEN_GID_LOOKS).await;
+        }
+        // One gid that came and went says nothing: its other branch may have been missed, and its number may be a counter.
+        if sightings.len() > 1 || sightings.values().all(|times| *times == GID_LOOKS) {
+            sightings.keys().for_each(|gid| self.options.gid_watch.saw(&self.options.gids, self.target.name(), gid));
         }
         Ok(())
     }
@@ -160,6 +165,8 @@ impl PostgresSource {
 struct Findings {
     server: String,
     all: Vec<Finding>,
+    /// How many of them are only a missing privilege to read a table.
+    unreadable_tables: usize,
 }
 
 impl Findings {

@@ -4,7 +4,6 @@ use super::Findings;
 use super::settings::raise;
 use crate::limits::{PREPARED_OLD, SLOT_LOCK_TIMEOUT};
 use crate::postgres::{Failure, Sql, Target, literal};
-use crate::source::postgres::error::copy_again;
 use crate::source::postgres::server::inspect::{ServerFacts, Slot};
 use crate::source::postgres::server::slot::{self, PreparedTransaction};
 
@@ -71,7 +70,10 @@ fn standing(name: &str, target: &Target, found: &Slot, findings: &mut Findings) 
     }
     match found.wal_status.as_str() {
         "lost" => findings.fault(
-            format!("slot {name:?} is lost: {}. Drop it, and {}", found.lost(), copy_again(target.name())),
+            format!(
+                "slot {name:?} is lost: {}. Drop it, and copy this source server again as `untorn status` says",
+                found.lost()
+            ),
             drop(),
         ),
         "unreserved" => findings.mention(

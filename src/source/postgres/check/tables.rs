@@ -64,6 +64,7 @@ pub(super) async fn check(
         if let Some(rights) = rights.get(&table.relation.id) {
             for (text, grant) in rights.missing(target, table) {
                 findings.fault(text, grant);
+                findings.unreadable_tables += 1;
             }
             identity(sql, publication, table, findings).await?;
         }
@@ -87,7 +88,7 @@ async fn identity(
          AND pg_catalog.current_setting('server_version_num')::int >= 180000";
     if let Some(untold) = &relation.unreadable {
         let changes = "SELECT FROM pg_catalog.pg_publication WHERE pubname = $1 AND (pubupdate OR pubdelete)";
-        let (cause, mend) = untold.split_once("; run at the source:\n").unwrap_or((untold, ""));
+        let (cause, mend) = (&untold.message, untold.sql.clone().unwrap_or_default());
         if sql.query(changes, &[&publication]).await?.is_empty() {
             let text =
                 format!("table {name} has no key that is sent: {cause}; identical rows are kept as often as they come");

@@ -342,10 +342,9 @@ impl TransactionAssembler {
         let transaction = self.transaction(shape)?;
         let sub_xid = if in_block { sub_xid } else { transaction.xid() };
         let table = shape.schema.name.clone();
-        transaction.leave_out(
-            sub_xid,
-            UntoldChange { cause: format!("{table}: {}", unreadable.cause), table, is_of_row: unreadable.is_of_row },
-        );
+        let message = format!("{table}: {}", unreadable.cause.message);
+        let cause = unreadable.cause.with_message(message);
+        transaction.leave_out(sub_xid, UntoldChange { cause, table, is_of_row: unreadable.is_of_row });
         Ok(())
     }
 

@@ -23,6 +23,17 @@ struct RecentGids {
     alike: Option<[(String, String); 2]>,
 }
 
+impl RecentGids {
+    /// Whether the number that the two similar gids differ in also changes on one server: then it does not name the server.
+    fn differ_in_a_counter(&self) -> bool {
+        let Some(alike @ [(_, first), (_, second)]) = &self.alike else { return false };
+        let Some(place) = differing_number(first, second) else { return false };
+        alike.iter().any(|(server, gid)| {
+            self.by_server.get(server).into_iter().flatten().any(|own| differing_number(own, gid) == Some(place))
+        })
+    }
+}
+
 impl GidWatch {
     /// A server has prepared a branch.
     pub fn saw(&self, pattern: &GidPattern, server: &str, gid: &str) {
@@ -38,7 +49,8 @@ impl GidWatch {
             return;
         }
         if seen.alike.is_none() {
-            let found = others.find(|(_, other)| differ_in_one_number(other, gid) || is_drawn(other) && is_drawn(gid));
+            let found =
+                others.find(|(_, other)| differing_number(other, gid).is_some() || is_drawn(other) && is_drawn(gid));
             let found =
                 found.map(|(other, alike)| [(other.clone(), alike.clone()), (server.to_owned(), gid.to_owned())]);
             seen.alike = found;
@@ -48,6 +60,9 @@ impl GidWatch {
             gids.pop_front();
         }
         gids.push_back(gid.to_owned());
+        if seen.differ_in_a_counter() {
+            seen.alike = None;
+        }
     }
 
     /// What people should hear, if anything.
@@ -74,8 +89,8 @@ fn is_drawn(gid: &str) -> bool {
     gid.strip_prefix("_sa_").is_some_and(|number| number.len() == 32 && number.bytes().all(|b| b.is_ascii_hexdigit()))
 }
 
-/// Whether two texts are the same but for one run of digits.
-fn differ_in_one_number(one: &str, other: &str) -> bool {
+/// Which run of digits two texts differ in, if they are the same otherwise.
+fn differing_number(one: &str, other: &str) -> Option<usize> {
     let parts = |text: &str| {
         let mut parts: Vec<String> = vec![String::new()];
         let mut in_number = false;
@@ -91,7 +106,10 @@ fn differ_in_one_number(one: &str, other: &str) -> bool {
     let (one, other) = (parts(one), parts(other));
     let differ: Vec<usize> = (0..one.len()).filter(|&place| one.get(place) != other.get(place)).collect();
     // Every other part is a number.
-    one.len() == other.len() && matches!(differ[..], [place] if place % 2 == 1)
+    match differ[..] {
+        [place] if one.len() == other.len() && place % 2 == 1 => Some(place),
+        _ => None,
+    }
 }
 
 #[cfg(test)]
@@ -100,9 +118,13 @@ mod tests {
 
     #[test]
     fn gids_that_differ_in_one_number_are_alike() {
-        assert!(differ_in_one_number("move-17@shard0", "move-17@shard1") && differ_in_one_number("a1b", "a22b"));
-        assert!(!differ_in_one_number("move-17@shard0", "move-18@shard1") && !differ_in_one_number("a", "b"));
-        assert!(!differ_in_one_number("a1", "a1") && !differ_in_one_number("a", "a1"));
+        assert!(
+            differing_number("move-17@shard0", "move-17@shard1").is_some() && differing_number("a1b", "a22b").is_some()
+        );
+        assert!(
+            !differing_number("move-17@shard0", "move-18@shard1").is_some() && !differing_number("a", "b").is_some()
+        );
+        assert!(!differing_number("a1", "a1").is_some() && !differing_number("a", "a1").is_some());
     }
 
     #[test]

@@ -56,7 +56,7 @@ pub struct OpenTransaction {
 pub struct UntoldChange {
     /// The table as the log calls it.
     pub table: String,
-    pub cause: String,
+    pub cause: crate::problem::Problem,
     /// See [`super::tuple::UnreadableChange::is_of_row`].
     pub is_of_row: bool,
 }

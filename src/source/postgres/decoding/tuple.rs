@@ -1,6 +1,7 @@
 //! Columns of pgoutput as rows, keys and writes.
 
 use crate::limits::KEY_BYTES_MAX;
+use crate::problem::Problem;
 use crate::record::{Cell, Key, Row, TableSchema, WriteOp};
 use bytes::Bytes;
 use pg_walstream::protocol::{ColumnData, TupleData};
@@ -24,20 +25,20 @@ const KEY_BYTES_TOLD: usize = 40;
 /// Why a change cannot be told.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct UnreadableChange {
-    pub cause: String,
+    pub cause: Problem,
     /// It is one row's own doing: once that is mended, a copy of the table says all.
     pub is_of_row: bool,
 }
 
 impl UnreadableChange {
     fn of_row(cause: String) -> Self {
-        Self { cause, is_of_row: true }
+        Self { cause: cause.into(), is_of_row: true }
     }
 }
 
 impl From<String> for UnreadableChange {
     fn from(cause: String) -> Self {
-        Self { cause, is_of_row: false }
+        Self { cause: cause.into(), is_of_row: false }
     }
 }
 
@@ -58,7 +59,7 @@ pub struct Shape {
     /// What identifies a row.
     pub identity: ReplicaIdentity,
     /// Why updates and deletes that come cannot be followed, and what mends that.
-    pub unreadable: Option<String>,
+    pub unreadable: Option<Problem>,
 }
 
 impl Shape {
@@ -92,7 +93,8 @@ impl Shape {
         match (self.identity, &self.unreadable) {
             (ReplicaIdentity::Full, _) => Ok(()),
             (_, Some(unreadable)) => {
-                Err(format!("nothing tells which row an UPDATE or DELETE means: {unreadable}").into())
+                let message = format!("nothing tells which row an UPDATE or DELETE means: {}", unreadable.message);
+                Err(UnreadableChange { cause: unreadable.clone().with_message(message), is_of_row: false })
             }
             (_, None) => Err("an UPDATE or DELETE of a table without a key, which does not carry the old row".into()),
         }

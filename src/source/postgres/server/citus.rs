@@ -1,6 +1,5 @@
 //! What a node of a Citus cluster needs before its distributed tables can be read.
 
-use super::wire::ReplicationSession;
 use crate::postgres::login::Session;
 use crate::postgres::{Failure, Sql, citus_version, quote};
 use crate::source::postgres::decoding::gid::GidPattern;
@@ -32,13 +31,13 @@ const UNPUBLISHED: &str = "
 ///
 /// # Errors
 /// What the server said.
-pub async fn use_plain_decoder(session: &mut ReplicationSession) -> Result<(), Failure> {
+pub async fn use_plain_decoder(session: &mut impl Session) -> Result<(), Failure> {
     let captures = "SELECT pg_catalog.current_setting('citus.enable_change_data_capture', true)";
     if session.ask(captures).await?.as_deref() != Some("on") {
         return Ok(());
     }
     // Not by set_config, which also needs the right to read it.
-    match session.command("SET dynamic_library_path = '$libdir'").await {
+    match session.ask("SET dynamic_library_path = '$libdir'").await {
         Err(failure) if failure.code != "42501" => Err(failure),
         _ => Ok(()),
     }

@@ -51,7 +51,7 @@ impl ConsistencyWatch {
              a failover to a slot that was only copied",
             lsn(self.received)
         );
-        Err(Failure { code: PASSED_OVER.into(), message })
+        Err(Failure::new(PASSED_OVER, message))
     }
 
     /// The blocks that follow begin at snapshots which this session has saved.

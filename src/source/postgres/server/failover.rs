@@ -8,6 +8,7 @@
 
 use super::wire::ReplicationSession;
 use crate::postgres::{Failure, Sql};
+use crate::problem::{Kind, Problem};
 use crate::source::postgres::decoding::frame::{lsn, parse_lsn};
 use std::fmt;
 
@@ -121,47 +122,48 @@ impl ServerIdentity {
     ///
     /// # Errors
     /// Why it cannot, what is at risk, and what to do.
-    pub fn continues(&self, kept: &Self, history: &str, after: u64) -> Result<(), String> {
+    pub fn continues(&self, kept: &Self, history: &str, after: u64) -> Result<(), Problem> {
         if self.system != kept.system {
-            return Err(format!(
-                "another server answers: {self} instead of {kept}; correct the URL, or remove this source server and add \
-                 it again"
-            ));
+            let problem = Problem::from(format!("another server answers: {self} instead of {kept}"));
+            return Err(problem.with_remedy("correct the URL, or remove this source server and add it again"));
         }
         if !self.is_database(kept) {
-            return Err(format!(
-                "another database answers: {:?} (number {}) instead of {:?} (number {}); if that one was renamed, name it in the \
-                 URL as it is called now: SELECT datname FROM pg_database WHERE oid = {}; if it was made anew, as from a dump, copy this source \
-                 server again: untorn recopy --server, with its name",
-                self.database, self.database_id, kept.database, kept.database_id, kept.database_id
-            ));
+            let message = format!(
+                "another database answers: {:?} (number {}) instead of {:?} (number {})",
+                self.database, self.database_id, kept.database, kept.database_id
+            );
+            return Err(Problem::new(Kind::SlotLost, message).with_remedy(format!(
+                "if that one was renamed, name it in the URL as it is called now: SELECT datname FROM pg_database WHERE oid = {}",
+                kept.database_id
+            )));
         }
         if kept.timeline == 0 || kept.timeline == self.timeline {
             return Ok(());
         }
         if kept.timeline > self.timeline {
-            return Err(format!(
-                "an old primary answers: it is on timeline {}, and timeline {} was followed already; name the new primary in \
-                 the URL, and do not let the old one take writes",
+            let message = format!(
+                "an old primary answers: it is on timeline {}, and timeline {} was followed already",
                 self.timeline, kept.timeline
-            ));
+            );
+            return Err(Problem::new(Kind::SlotLost, message)
+                .with_remedy("name the new primary in the URL, and do not let the old one take writes"));
         }
         let Some(left) = left_at(history, kept.timeline) else {
-            return Err(format!(
-                "the server is on timeline {}, which does not come from timeline {} that was followed; name the server that \
-                 does",
+            let message = format!(
+                "the server is on timeline {}, which does not come from timeline {} that was followed",
                 self.timeline, kept.timeline
-            ));
+            );
+            return Err(Problem::new(Kind::SlotLost, message).with_remedy("name the server that does"));
         };
         if after > left {
-            return Err(format!(
-                "a standby was promoted that had not received everything: timeline {} begins at {}, and the replica was taken \
-                 up to {}. What committed in between is at the replica and on the old primary only; bring the old \
-                 primary back, or copy this source server again, which discards those transactions",
+            let message = format!(
+                "the server was restored to an earlier point, or a standby was promoted that had not received everything: \
+                 timeline {} begins at {}, and the replica was taken up to {}. What committed in between is not on this server",
                 self.timeline,
                 lsn(left),
                 lsn(after)
-            ));
+            );
+            return Err(Problem::new(Kind::SourceRewound, message));
         }
         Ok(())
     }
@@ -221,7 +223,7 @@ mod tests {
     fn a_database_that_was_renamed_is_the_same_and_one_that_took_its_name_is_not() {
         assert!(numbered(5, "store").is(&numbered(5, "shop")) && !numbered(6, "shop").is(&numbered(5, "shop")));
         assert_eq!(numbered(5, "store").continues(&numbered(5, "shop"), "", 1), Ok(()));
-        let other = numbered(6, "shop").continues(&numbered(5, "shop"), "", 1).unwrap_err();
+        let other = numbered(6, "shop").continues(&numbered(5, "shop"), "", 1).unwrap_err().to_string();
         assert!(other.contains("\"shop\" (number 6) instead of \"shop\" (number 5)"), "{other}");
         assert!(numbered(5, "a/b@c").is(&on(7)) && !numbered(5, "b").is(&on(7)), "an older log has the name only");
     }
@@ -232,13 +234,17 @@ mod tests {
         assert_eq!(on(3).continues(&on(2), HISTORY, 0x4ff_ffff), Ok(()));
         assert_eq!(on(3).continues(&on(3), HISTORY, u64::MAX), Ok(()));
         assert_eq!(on(3).continues(&on(0), HISTORY, 1), Ok(()), "nothing is known of an older log");
-        let lost = on(3).continues(&on(1), HISTORY, 0x300_0149).unwrap_err();
+        let lost = on(3).continues(&on(1), HISTORY, 0x300_0149).unwrap_err().to_string();
         assert!(lost.contains("begins at 0/3000148, and the replica was taken up to 0/3000149"), "{lost}");
-        assert!(on(1).continues(&on(2), "", 0).unwrap_err().starts_with("an old primary answers"));
-        assert!(on(9).continues(&on(4), HISTORY, 0).unwrap_err().contains("does not come from timeline 4"));
+        assert!(on(1).continues(&on(2), "", 0).unwrap_err().to_string().starts_with("an old primary answers"));
+        assert!(on(9).continues(&on(4), HISTORY, 0).unwrap_err().to_string().contains("does not come from timeline 4"));
         let other = ServerIdentity { system: "75".into(), ..on(1) };
         assert!(
-            other.continues(&on(1), "", 0).unwrap_err().starts_with("another server answers: 75@1/a/b@c instead of 74")
+            other
+                .continues(&on(1), "", 0)
+                .unwrap_err()
+                .to_string()
+                .starts_with("another server answers: 75@1/a/b@c instead of 74")
         );
     }
 }

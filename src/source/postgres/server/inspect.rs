@@ -3,9 +3,9 @@
 use super::managed::{self, ManagedService};
 use crate::limits::{BLOCK_BYTES_MIN, FEEDBACK_INTERVAL};
 use crate::postgres::{Failure, Sql, literal, quote};
+use crate::problem::{Kind, Problem, Server};
 use crate::source::SourceError;
 use crate::source::postgres::decoding::frame::{lsn, parse_lsn};
-use crate::source::postgres::error::copy_again;
 use std::time::Duration;
 
 /// The oldest server that decodes prepared transactions for us.
@@ -187,60 +187,64 @@ impl ServerFacts {
     ///
     /// # Errors
     /// The first thing that must be mended, with what to run.
-    pub fn suits(&self, server: &str, publication: &str) -> Result<(), SourceError> {
-        let fault = if self.version < VERSION_MIN {
-            format!("the server's version is {}; PostgreSQL 15 or newer is needed", self.version)
+    pub fn suits(&self, server: &Server, publication: &str) -> Result<(), SourceError> {
+        let fault = |message: String| server.problem(Kind::SourceError, message);
+        Err(SourceError::Stop(if self.version < VERSION_MIN {
+            fault(format!("the server's version is {}; PostgreSQL 15 or newer is needed", self.version))
         } else if self.standby {
-            STANDBY.to_owned()
+            fault(STANDBY.to_owned())
         } else if !self.decodes() {
             let (words, sql) = managed::set(self.service, "wal_level", "logical");
-            let how = if sql.is_empty() { words } else { format!("; run {sql}") };
-            format!("wal_level is {}, not logical{how} and restart the server", self.wal_level)
+            let message = format!("wal_level is {}, not logical{words}", self.wal_level);
+            fault(message).with_remedy("change it, and restart the server").with_sql(sql)
         } else if !self.publication {
-            return Err(SourceError::Stop(no_publication(server, publication)));
+            no_publication(server, publication)
         } else {
             return Ok(());
-        };
-        Err(SourceError::Stop(format!("{server}: {fault}")))
+        }))
     }
 
     /// Whether the slot still carries what comes after a position.
     ///
     /// # Errors
     /// Why it does not, and what to run.
-    pub fn can_resume(&self, server: &str, tablet: &str, name: &str, after: u64) -> Result<(), SourceError> {
-        let again = copy_again(tablet);
-        let fault = match &self.slot {
-            None => format!("slot {name:?} is gone, and its unread changes are lost. {PATRONI}; then {again}"),
+    pub fn can_resume(&self, server: &Server, name: &str, after: u64) -> Result<(), SourceError> {
+        let lost = |message: String| server.problem(Kind::SlotLost, message);
+        Err(SourceError::Stop(match &self.slot {
+            None => lost(format!("slot {name:?} is gone, and its unread changes are lost. {PATRONI}")),
             Some(slot) if slot.wal_status == "lost" => {
-                format!("slot {name:?} is lost, and its unread changes are gone: {}. Then {again}", slot.lost())
+                lost(format!("slot {name:?} is lost, and its unread changes are gone: {}", slot.lost()))
             }
             Some(slot) if slot.plugin != "pgoutput" => {
-                format!("slot {name:?} was not created by untorn (plugin {:?}); choose another name", slot.plugin)
+                let message = format!("slot {name:?} was not created by untorn (plugin {:?})", slot.plugin);
+                server.problem(Kind::SlotForeign, message).with_remedy("choose another name")
             }
-            Some(slot) if !slot.two_phase => format!(
+            Some(slot) if !slot.two_phase => lost(format!(
                 "slot {name:?} is another one than untorn made, without two-phase; that one is gone, and its unread changes \
-                 are lost. {PATRONI}; then {again}"
-            ),
+                 are lost. {PATRONI}"
+            )),
             Some(Slot { active_pid: Some(pid), .. }) => {
-                return Err(SourceError::Retry(format!("{server}: slot {name:?} is in use by process {pid}")));
+                let message = format!("slot {name:?} is in use by process {pid}");
+                return Err(SourceError::Retry(server.problem(Kind::SourceUnavailable, message)));
             }
-            Some(_) if self.flushed < after => format!(
-                "the server has flushed its WAL up to {} only, below {}, which was taken from it: it has lost \
-                 transactions, or it is another server; {again}",
-                lsn(self.flushed),
-                lsn(after)
+            Some(_) if self.flushed < after => server.problem(
+                Kind::SourceRewound,
+                format!(
+                    "the server has flushed its WAL up to {} only, below {}, which was taken from it: it has lost \
+                     transactions, or it is another server",
+                    lsn(self.flushed),
+                    lsn(after)
+                ),
             ),
-            Some(Slot { confirmed, .. }) if *confirmed > after => format!(
+            Some(Slot { confirmed, .. }) if *confirmed > after => lost(format!(
                 "slot {name:?} was confirmed up to {}, but this data folder knows only what came up to {}. The folder \
-                 is older than the slot, like a restored backup, and the server cannot send the missing changes again; bring the newest \
-                 data folder back, or {again}",
+                 is older than the slot, like a restored backup, and the server cannot send the missing changes again",
                 lsn(*confirmed),
                 lsn(after)
-            ),
+            ))
+            .with_remedy("bring the newest data folder back"),
             Some(_) => return Ok(()),
-        };
-        Err(SourceError::Stop(format!("{server}: {fault}")))
+        }))
     }
 }
 
@@ -254,7 +258,8 @@ pub const STANDBY: &str = "the server is a standby; name the primary in the URL,
 
 /// What is said where a publication is not there.
 #[must_use]
-pub fn no_publication(server: &str, publication: &str) -> String {
-    let create = format!("CREATE PUBLICATION {} FOR ALL TABLES;", quote(publication));
-    format!("{server}: publication {publication:?} does not exist; create it as it was, for instance by {create}")
+pub fn no_publication(server: &Server, publication: &str) -> Problem {
+    (server.problem(Kind::PublicationMissing, format!("publication {publication:?} does not exist")))
+        .with_remedy("create it as it was, for instance for all tables")
+        .with_sql(format!("CREATE PUBLICATION {} FOR ALL TABLES;", quote(publication)))
 }

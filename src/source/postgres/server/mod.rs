@@ -5,6 +5,7 @@ mod burst_socket;
 pub mod citus;
 pub mod consistency;
 pub mod failover;
+pub mod history;
 pub mod holders;
 pub mod inspect;
 pub mod managed;

@@ -66,5 +66,5 @@ fn pooled(said: &str) -> Failure {
         "the URL leads to a connection pooler (PgBouncer, Supavisor, pgcat, RDS Proxy or the like), and changes can only be read from \
          the server itself: write its own address{said}"
     );
-    Failure { code: "08P01".into(), message }
+    Failure::new("08P01", message)
 }

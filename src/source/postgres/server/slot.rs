@@ -64,19 +64,24 @@ pub async fn create(
     server.suits(&label, publication)?;
     if let Some(old) = server.slot {
         if let Some(pid) = old.active_pid {
-            return Err(SourceError::Retry(format!("{label}: slot {slot:?} is in use by process {pid}")));
+            return Err(SourceError::Retry(format!("{label}: slot {slot:?} is in use by process {pid}").into()));
         }
         if old.plugin != "pgoutput" {
-            return Err(SourceError::Stop(format!(
-                "{label}: slot {slot:?} belongs to something else (plugin {:?}); choose another name",
-                old.plugin
-            )));
+            return Err(SourceError::Stop(
+                format!(
+                    "{label}: slot {slot:?} belongs to something else (plugin {:?}); choose another name",
+                    old.plugin
+                )
+                .into(),
+            ));
         }
         // One statement: this process may be frozen between two.
         let drop = "SELECT pg_catalog.pg_drop_replication_slot(slot_name) FROM pg_catalog.pg_replication_slots
             WHERE slot_name = $1 AND (restart_lsn >= $2::text::pg_lsn) IS NOT TRUE";
         if sql.query(drop, &[&slot, &lsn(rivals_from)]).await.map_err(at)?.is_empty() {
-            return Err(SourceError::Retry(format!("{label}: another process has made slot {slot:?} meanwhile")));
+            return Err(SourceError::Retry(
+                format!("{label}: another process has made slot {slot:?} meanwhile").into(),
+            ));
         }
     }
     let failover = if server.version >= FAILOVER_FROM { ", FAILOVER" } else { "" };
@@ -121,16 +126,16 @@ async fn create_as(
         Err(failure) if failure.code == "55P03" => {
             patience.grow();
             let who = blockers(&mut sql, lock_timeout).await.map_err(at)?;
-            return Err(SourceError::Retry(format!("{label}: creating slot {slot:?} waits for {who}")));
+            return Err(SourceError::Retry(format!("{label}: creating slot {slot:?} waits for {who}").into()));
         }
         Err(failure) => return Err(at(failure)),
     };
     patience.reset();
     let (Some(Some(start)), Some(Some(snapshot))) = (row.get(1), row.get(2)) else {
-        return Err(SourceError::Stop(format!("{label}: the server created slot {slot:?} without a snapshot")));
+        return Err(SourceError::Stop(format!("{label}: the server created slot {slot:?} without a snapshot").into()));
     };
     let start = parse_lsn(start).ok_or_else(|| {
-        SourceError::Stop(format!("{label}: slot {slot:?} starts at {start:?}, which is no position"))
+        SourceError::Stop(format!("{label}: slot {slot:?} starts at {start:?}, which is no position").into())
     })?;
     // The snapshot dies with the session's next command, so it is taken over while the session waits.
     let begin =
@@ -249,14 +254,14 @@ impl SlotReading {
     pub fn ended(&self, failure: &Failure, target: &Target) -> SourceError {
         if !self.in_binary && is_unencodable(failure) && target.read_raw() {
             let cause = "a text has a character that UTF-8 lacks, and texts are read as they are stored";
-            return SourceError::Retry(format!("{}: {cause} ({})", target.label(), failure.message));
+            return SourceError::Retry(format!("{}: {cause} ({})", target.label(), failure.message).into());
         }
         if self.in_binary || !is_too_long(failure) {
-            return failure.while_decoding(&target.label(), target.name());
+            return failure.while_decoding(&target.label());
         }
         self.too_long.store(true, Ordering::Relaxed);
         let cause = "a value is too long to be written as text, and is read in another form";
-        SourceError::Retry(format!("{}: {cause} ({})", target.label(), failure.message))
+        SourceError::Retry(format!("{}: {cause} ({})", target.label(), failure.message).into())
     }
 
     /// The command that streams what ends above a position.
@@ -291,6 +296,16 @@ impl SlotReading {
     }
 
     /// What the output plugin is told either way.
+    /// The rows of everything that the slot would send up to a position, without consuming them.
+    #[must_use]
+    pub fn peek(&self, upto: u64) -> String {
+        // A value may be too long for its text form.
+        let options = Self { in_binary: true, ..self.clone() }.options();
+        let options = options.map(|(name, value)| format!("'{name}', {}", literal(&value))).join(", ");
+        let (slot, upto) = (literal(&self.slot), lsn(upto));
+        format!("pg_catalog.pg_logical_slot_peek_binary_changes({slot}, '{upto}', NULL, {options})")
+    }
+
     fn options(&self) -> [(&'static str, String); 5] {
         let version = crate::source::postgres::decoding::frame::PROTOCOL_VERSION.to_string();
         let binary = if self.in_binary { "on" } else { "off" };

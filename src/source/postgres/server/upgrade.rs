@@ -13,7 +13,7 @@
 use super::failover::ServerIdentity;
 use super::inspect::Slot;
 use crate::postgres::{Failure, Sql, literal};
-use crate::source::postgres::error::copy_again;
+use crate::problem::{Kind, Problem, command};
 
 /// The oldest server whose slots `pg_upgrade` brings along.
 const SLOTS_COME_ALONG_FROM: u32 = 17;
@@ -115,22 +115,22 @@ pub fn check_upgrade(
 impl Doubt {
     /// What people are told.
     #[must_use]
-    pub fn told(&self, now: &ServerIdentity, kept: &ServerIdentity, tablet: &str, slot: &str) -> String {
+    pub fn problem(&self, now: &ServerIdentity, kept: &ServerIdentity, tablet: &str, slot: &str) -> Problem {
         let answers = format!("another server answers: {now} instead of {kept}");
+        let recopy = command("recopy --server", tablet);
         match self {
-            Self::Another => format!("{answers}; correct the URL, or remove this source server and add it again"),
-            Self::NoSlot => format!(
-                "{answers}, and it has no slot {slot:?}. If it was upgraded by pg_upgrade, which leaves slots behind before \
+            Self::Another => Problem::from(answers).with_remedy("correct the URL, or remove this source server and add it again"),
+            Self::NoSlot => Problem::new(Kind::SlotLost, format!("{answers}, and it has no slot {slot:?}")).with_remedy(format!(
+                "correct the URL if it is wrong. If the server was upgraded by pg_upgrade, which leaves slots behind before \
                  PostgreSQL 17, and nothing was written since: run SELECT pg_create_logical_replication_slot({}, 'pgoutput', \
-                 false, true); there, then untorn retry. If something was written, {}. Otherwise correct the URL",
-                literal(slot),
-                copy_again(tablet)
-            ),
-            Self::Unproved => format!(
+                 false, true); there, then untorn retry",
+                literal(slot)
+            )),
+            Self::Unproved => Problem::from(format!(
                 "{answers}. It looks like the same one after pg_upgrade, and has slot {slot:?}. But this data folder may lack a \
-                 commit from before the upgrade. If it is the newest folder and not a backup, run untorn retry; otherwise {}",
-                copy_again(tablet)
-            ),
+                 commit from before the upgrade"
+            ))
+            .with_remedy(format!("if it is the newest folder and not a backup, run untorn retry; otherwise `{recopy}`")),
         }
     }
 }

@@ -31,6 +31,8 @@ pub struct ReplicationSession {
     /// A COPY ended behind the rows that were taken last.
     ended: bool,
     consistency: ConsistencyWatch,
+    /// The server's warning that it waits for a standby, until somebody takes it.
+    pub standby_warning: Option<String>,
 }
 
 impl Session for ReplicationSession {
@@ -40,7 +42,7 @@ impl Session for ReplicationSession {
 
     async fn log_in(wire: Wire, login: &Login) -> Result<Self, Failure> {
         let (input, consistency) = (BytesMut::with_capacity(READ_BYTES), ConsistencyWatch::default());
-        let mut session = Self { socket: wire, input, process: 0, ended: false, consistency };
+        let mut session = Self { socket: wire, input, process: 0, ended: false, consistency, standby_warning: None };
         let mut parameters = vec![
             ("user", &login.user[..]),
             ("database", &login.database),
@@ -216,7 +218,12 @@ impl ReplicationSession {
     fn on_notice(&mut self, body: &[u8]) -> Result<(), Failure> {
         let said = said_of(body)?;
         self.consistency.on_notice(&said)?;
-        check_publication(&said.failure())
+        let notice = said.failure();
+        if notice.origin.routine == "StandbySlotsHaveCaughtup" {
+            self.standby_warning = Some(notice.message);
+            return Ok(());
+        }
+        check_publication(&notice)
     }
 
     async fn authenticate(&mut self, login: &Login) -> Result<(), Failure> {
@@ -344,7 +351,7 @@ impl ReplicationSession {
 }
 
 fn refused(message: &str) -> Failure {
-    Failure { code: "28P01".into(), message: message.to_owned() }
+    Failure::new("28P01", message.to_owned())
 }
 
 fn failure_of(body: &[u8]) -> Failure {
@@ -362,13 +369,12 @@ fn said_of(body: &[u8]) -> Result<Said, Failure> {
     }
 }
 
-/// From version 18 on a server that finds no publication in its WAL says so in a notice, and passes over what was written. It warns
-/// of a standby that it waits for under the same code.
+/// From version 18 on a server that finds no publication in its WAL says so in a notice, and passes over what was written.
 fn check_publication(said: &Failure) -> Result<(), Failure> {
-    if said.code != "55000" || said.message.contains("synchronized_standby_slots") {
+    if said.code != "55000" {
         return Ok(());
     }
-    Err(Failure { code: "42704".into(), message: format!("publication not found ({})", said.message) })
+    Err(Failure::new("42704", format!("publication not found ({})", said.message)))
 }
 
 fn server_failure(fields: ErrorFields<'_>) -> Failure {

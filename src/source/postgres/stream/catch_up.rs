@@ -180,7 +180,7 @@ impl Connection {
             return Ok(());
         }
         let label = self.target.label();
-        Err(SourceError::Retry(format!("{label}: another server answers than at the beginning: {identity}")))
+        Err(SourceError::Retry(format!("{label}: another server answers than at the beginning: {identity}").into()))
     }
 }
 

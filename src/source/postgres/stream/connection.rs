@@ -26,6 +26,13 @@ pub struct Positions {
     logged: AtomicU64,
     /// Somebody waits for the stream to come this far.
     wanted: AtomicU64,
+    /// The stream has read everything up to here.
+    reached: AtomicU64,
+    /// `reached` at the last call of [`Self::is_resting`], and at the last one that returned true.
+    seen_at: AtomicU64,
+    rested_at: AtomicU64,
+    /// The server's warning that it waits for a standby, until it sends more.
+    standby_warning: parking_lot::Mutex<Option<String>>,
     /// A large transaction is being sent before its end, and would be sent anew on another connection.
     amid_large: AtomicBool,
     changed: Notify,
@@ -36,6 +43,27 @@ impl Positions {
     pub fn request(&self, position: u64) {
         self.wanted.fetch_max(position, Ordering::Relaxed);
         self.changed.notify_one();
+    }
+
+    #[must_use]
+    pub fn reached(&self) -> u64 {
+        self.reached.load(Ordering::Relaxed)
+    }
+
+    pub fn set_reached(&self, position: u64) {
+        self.reached.fetch_max(position, Ordering::Relaxed);
+    }
+
+    /// Whether the stream has stayed at one position since the last call. True once for a position.
+    pub fn is_resting(&self) -> bool {
+        let reached = self.reached();
+        self.seen_at.swap(reached, Ordering::Relaxed) == reached
+            && self.rested_at.swap(reached, Ordering::Relaxed) != reached
+    }
+
+    #[must_use]
+    pub fn standby_warning(&self) -> Option<String> {
+        self.standby_warning.lock().clone()
     }
 
     /// Says whether a large transaction is being sent before its end.
@@ -260,7 +288,9 @@ impl Feed {
         let far_behind = wanted > received + limits::BLOCK_BYTES && !positions.amid_large.load(Ordering::Relaxed);
         if far_behind && self.time.is_too_long() {
             let mib = (wanted - received) >> 20;
-            return Err(SourceError::Retry(format!("{}: {mib} MiB behind: to be read in blocks", target.label())));
+            return Err(SourceError::Retry(
+                format!("{}: {mib} MiB behind: to be read in blocks", target.label()).into(),
+            ));
         }
         if wanted > self.pinged_for {
             self.send_status(StatusUpdate::Ping).await?;
@@ -272,11 +302,15 @@ impl Feed {
     /// Takes what came; whether the server wants a reply.
     fn on_read(&mut self, group: Vec<Bytes>) -> bool {
         (self.answered, self.heard_at) = (true, Instant::now());
-        let mut reply_wanted = false;
+        let (mut reply_wanted, before) = (false, self.connection.received);
         for frame in &group {
             let (wanted, position) = frame::header(frame);
             reply_wanted |= wanted;
             self.connection.received = self.connection.received.max(position);
+        }
+        let warning = self.connection.session.standby_warning.take();
+        if warning.is_some() || self.connection.received > before {
+            *self.connection.positions.standby_warning.lock() = warning;
         }
         self.time.on_received(self.connection.received, self.heard_at);
         self.waiting = Some(group);

@@ -8,6 +8,7 @@ use crate::postgres::{Failure, Sql, Target};
 use crate::record::{HybridTime, OpId};
 use crate::source::postgres::decoding::assemble::{Change, TransactionAssembler};
 use crate::source::postgres::decoding::charset::Charset;
+use crate::source::postgres::decoding::commit_watch::CommitWatch;
 use crate::source::postgres::decoding::confirm::Confirmable;
 use crate::source::postgres::decoding::frame::{Decoder, Frame};
 use crate::source::postgres::decoding::gid::GidPattern;
@@ -45,6 +46,7 @@ pub struct PostgresStream {
     pub sql: Option<Sql>,
     /// Where the messages go.
     pub assembler: TransactionAssembler,
+    pub commits: CommitWatch,
     /// State of the connection, empty at its start.
     pub state: DecodeState,
     /// Who answers, as the log is to keep it.
@@ -112,12 +114,13 @@ impl PostgresStream {
                 self.state.relation = Some(message);
             }
             Frame::Message { sent_at, wal_at, sub_xid, mut message } => {
+                self.commits.observe(&message, sub_xid);
                 match self.citus.message(Change { wal_at, sub_xid }, &mut message, &mut self.assembler)? {
                     Passage::Goes => {}
                     Passage::Taken => return Ok(()),
                     Passage::Reopen => {
                         self.state.failed =
-                            Some(SourceError::Retry(format!("{}: {SHARDS_CHANGE}", self.target.label())));
+                            Some(SourceError::Retry(format!("{}: {SHARDS_CHANGE}", self.target.label()).into()));
                         return Ok(());
                     }
                 }
@@ -163,12 +166,10 @@ impl PostgresStream {
         for (UntoldChange { table, cause, is_of_row }, end) in
             self.state.missing.iter().flat_map(|(missing, ..)| missing)
         {
-            let server = self.target.label();
+            let cause = cause.clone().at(&self.target.label()).of_table(table);
             let cause = match is_of_row {
-                true => format!("{server}: {cause}; the table is copied again, which works once that is done"),
-                false => format!(
-                    "{server}: {cause}\nthen copy the table again, and the stream continues: untorn recopy --table {table}"
-                ),
+                true => cause.with_remedy("the table is copied again, which works once that is done"),
+                false => cause.with_recopy(table),
             };
             self.catalog.leave_out(table, *end, (&cause, *is_of_row)).await?;
             if self.state.in_binary.is_some() {
@@ -177,7 +178,7 @@ impl PostgresStream {
         }
         let Some((_, change, sent_at, message)) = self.state.missing.take() else { return Ok(()) };
         let ended = self.assembler.message(change, sent_at, *message);
-        ended.map_err(|damage| SourceError::Stop(format!("{}: {damage}", self.target.label())))
+        ended.map_err(|damage| SourceError::Stop(format!("{}: {damage}", self.target.label()).into()))
     }
 
     /// Puts a change's binary values into words, and takes it.
@@ -204,7 +205,7 @@ impl PostgresStream {
         }
         let Some((change, sent_at, message)) = state.binary_row.take() else { return Ok(()) };
         let taken = self.assembler.message(change, sent_at, *message);
-        taken.map_err(|damage| SourceError::Stop(format!("{}: {damage}", self.target.label())))
+        taken.map_err(|damage| SourceError::Stop(format!("{}: {damage}", self.target.label()).into()))
     }
 
     /// Learns the shape of the table that waits for it. Starts anew when it is cancelled, but keeps the session: else a
@@ -250,8 +251,10 @@ impl PostgresStream {
         }
     }
 
-    fn hand_over(&mut self, event: StreamEvent) -> StreamEvent {
-        if let StreamEvent::Batch(batch) = &event {
+    fn hand_over(&mut self, mut event: StreamEvent) -> StreamEvent {
+        if let StreamEvent::Batch(batch) = &mut event {
+            batch.last_commit = self.commits.take_upto(batch.upto.term);
+            self.positions.set_reached(batch.upto.max(batch.head).term);
             self.state.confirmable.handed_over(batch);
             self.confirm();
             self.count_ignored_markers();
@@ -299,7 +302,7 @@ impl Stream for PostgresStream {
                 && let Some(frame) = self.state.frames.pop_front()
             {
                 if let Err(damage) = self.take(frame) {
-                    self.state.failed = Some(SourceError::Stop(format!("{}: {damage}", self.target.label())));
+                    self.state.failed = Some(SourceError::Stop(format!("{}: {damage}", self.target.label()).into()));
                 }
                 continue;
             }
@@ -329,7 +332,7 @@ impl Stream for PostgresStream {
         {
             in_binary.store(false, Ordering::Relaxed);
             let cause = "the value that was too long is passed, and the others are read as text again";
-            self.state.failed.get_or_insert(SourceError::Retry(format!("{}: {cause}", self.target.label())));
+            self.state.failed.get_or_insert(SourceError::Retry(format!("{}: {cause}", self.target.label()).into()));
         }
     }
 

@@ -6,6 +6,7 @@ use super::rules::{Renaming, TableRules};
 use crate::limits::COPY_PAGE_BYTES;
 use crate::postgres::copied::{cells, lines};
 use crate::postgres::{Failure, Sql, Target, literal, quote};
+use crate::problem::Kind;
 use crate::record::{Key, OpId, Row, Seen, TableSchema};
 use crate::source::postgres::decoding::charset::{Charset, MEND, is_unencodable};
 use crate::source::postgres::decoding::long_values::is_too_long;
@@ -48,7 +49,8 @@ impl PostgresSnapshot {
         let label = target.label();
         let at = |failure: Failure| failure.at(&label);
         let mut published = relation::published(&mut holder, publication).await.map_err(at)?;
-        relation::keep(&mut published, &rules).map_err(|clash| SourceError::Stop(format!("{label}: {clash}")))?;
+        relation::keep(&mut published, &rules)
+            .map_err(|clash| SourceError::Stop(format!("{label}: {clash}").into()))?;
         holder.text("SET idle_in_transaction_session_timeout = 0").await.map_err(at)?;
         let name = holder.text("SELECT pg_catalog.pg_export_snapshot()").await.map_err(at)?.unwrap_or_default();
         let seen = seen_now(&mut holder).await.map_err(at)?;
@@ -77,7 +79,7 @@ impl SourceSnapshot for PostgresSnapshot {
         let label = self.target.label();
         let found = self.published.iter().find(|published| published.name == table);
         let Some(published) = found else {
-            return Err(SourceError::Retry(format!("{label}: table {table} has left the publication")));
+            return Err(SourceError::Retry(format!("{label}: table {table} has left the publication").into()));
         };
         let mut sql = self.target.session().await?;
         let begin = format!(
@@ -88,7 +90,7 @@ impl SourceSnapshot for PostgresSnapshot {
         if let Some(distributed) = &published.distributed {
             match distributed.misplaced_row(&mut sql).await {
                 Ok(None) => {}
-                Ok(Some(cause)) => return Err(SourceError::Stop(format!("{label}: {cause}"))),
+                Ok(Some(cause)) => return Err(SourceError::Stop(format!("{label}: {cause}").into())),
                 Err(failure) => return Err(unread(&self.target, published, failure).await),
             }
         }
@@ -106,8 +108,8 @@ async fn lacks_rights(target: &Target, table: &PublishedRelation, failure: &Fail
     let mut sql = target.session().await.ok()?;
     let rights = rights::of(&mut sql, std::slice::from_ref(table)).await.ok()?.remove(&table.relation.id)?;
     let (causes, grants): (Vec<_>, Vec<_>) = rights.missing(target, table).into_iter().unzip();
-    let cause = format!("{}: {}; run there:\n{}", target.label(), causes.join("; "), grants.join("\n"));
-    (!causes.is_empty()).then_some(SourceError::Stop(cause))
+    let problem = target.label().problem(Kind::SourcePrivilege, causes.join("; ")).with_sql(grants.join("\n"));
+    (!causes.is_empty()).then(|| SourceError::Stop(problem.of_table(&table.name)))
 }
 
 /// Why a table cannot be read.
@@ -116,9 +118,55 @@ async fn unread(target: &Target, table: &PublishedRelation, failure: Failure) ->
     // No such table, schema or column: the publication is looked at again, and says what there is by now.
     if matches!(&*failure.code, "42P01" | "3F000" | "42703") {
         let cause = "was altered, renamed or dropped before its copy began";
-        return SourceError::Retry(format!("{label}: table {name} {cause}: {}", failure.message));
+        return SourceError::Retry(format!("{label}: table {name} {cause}: {}", failure.message).into());
     }
-    lacks_rights(target, table, &failure).await.unwrap_or_else(|| failure.at(&label))
+    if let Some(error) = lacks_rights(target, table, &failure).await {
+        return error;
+    }
+    match failure.at(&label) {
+        SourceError::Stop(problem) => {
+            let message = format!("table {name} cannot be copied: {}", problem.message);
+            SourceError::Stop(problem.with_message(message).of_table(&table.name))
+        }
+        passing => passing,
+    }
+}
+
+/// Whether a table has generated columns, and the `search_path` under which the functions in its indexes, constraints and
+/// statistics are likely to find what they name: their own schemas, then the role's default. NULL without such functions.
+const PLANNING: &str = "
+    WITH RECURSIVE tree(part) AS (
+        SELECT pg_catalog.unnest($1::oid[])
+        UNION SELECT i.inhrelid FROM tree JOIN pg_catalog.pg_inherits i ON i.inhparent = part)
+    SELECT EXISTS (SELECT FROM pg_catalog.pg_attribute WHERE attrelid = ANY ($1) AND attgenerated <> '' AND attname = ANY ($2)),
+           pg_catalog.current_setting('search_path'),
+           (SELECT pg_catalog.string_agg(DISTINCT f.pronamespace::regnamespace::text, ', ') || ', '
+                   || (SELECT coalesce(nullif(reset_val, ''), 'public') FROM pg_catalog.pg_settings WHERE name = 'search_path')
+            FROM tree JOIN pg_catalog.pg_depend o ON o.refclassid = 'pg_catalog.pg_class'::regclass AND o.refobjid = part
+            JOIN pg_catalog.pg_depend u ON (u.classid, u.objid) = (o.classid, o.objid) AND u.refclassid = 'pg_catalog.pg_proc'::regclass
+            JOIN pg_catalog.pg_proc f ON f.oid = u.refobjid AND f.provolatile = 'i')";
+
+/// What follows COPY for a table's rows at this server.
+///
+/// A query makes the planner inline the functions in the table's indexes, whose bodies may name things without a schema.
+/// So a whole table is read without a query. A query is planned under a `search_path` that such functions work with, and
+/// returns to the session's own before it writes a value.
+async fn copied_rows(sql: &mut Sql, table: &PublishedRelation) -> Result<String, Failure> {
+    let stored_in = table.stored_in();
+    let oids: Vec<u32> = stored_in.iter().map(|(oid, _)| *oid).collect();
+    let names: Vec<&str> = table.relation.columns.iter().map(|column| &*column.name).collect();
+    let rows = sql.query(PLANNING, &[&oids, &names]).await?;
+    let Some(row) = rows.first() else { return Ok(format!("({})", select(table))) };
+    let (has_generated, own_path, planning_path): (bool, &str, Option<&str>) = (row.get(0), row.get(1), row.get(2));
+    if let [(_, name)] = &stored_in[..]
+        && !(table.partitioned || has_generated || names.is_empty() || table.filter.is_some())
+    {
+        return Ok(format!("{name} ({})", names.into_iter().map(quote).collect::<Vec<_>>().join(", ")));
+    }
+    let Some(planning_path) = planning_path else { return Ok(format!("({})", select(table))) };
+    let set = |path: &str| format!("SELECT pg_catalog.set_config('search_path', {}, false)", literal(path));
+    sql.text(&set(&format!("{}, {planning_path}", if own_path.is_empty() { "pg_catalog" } else { own_path }))).await?;
+    Ok(format!("(SELECT * FROM ({}) AS t WHERE ({}) IS NOT NULL)", select(table), set(own_path)))
 }
 
 /// The query for a table's rows at this server.
@@ -184,15 +232,15 @@ impl TableReader {
     ) -> Result<Self, SourceError> {
         let label = target.label();
         if let Some(cause) = table.distributed.as_ref().and_then(|table| table.missing_shard()) {
-            return Err(SourceError::Stop(format!("{label}: {cause}")));
+            return Err(SourceError::Stop(format!("{label}: {cause}").into()));
         }
-        let source = select(&table);
         // A policy would leave rows out without a word; so the server refuses.
         sql.text("SET row_security = off").await.map_err(|failure| failure.at(&label))?;
         let shape = table.relation.clone().shape(&mut sql, &label, catalog, None).await?;
         let charset = Charset::of(&target, &mut sql).await?;
         let raw = if charset.is_some() { " (ENCODING 'SQL_ASCII')" } else { "" };
-        let rows = match sql.copy_out(&format!("COPY ({source}) TO STDOUT{raw}")).await {
+        let source = copied_rows(&mut sql, &table).await.map_err(|failure| failure.at(&label))?;
+        let rows = match sql.copy_out(&format!("COPY {source} TO STDOUT{raw}")).await {
             Ok(rows) => rows,
             Err(failure) => return Err(unread(&target, &table, failure).await),
         };
@@ -233,16 +281,18 @@ impl TableReader {
              delete the row, or make the value shorter ({})",
             relation.quoted(),
             failure.message
-        ))
+        ).into())
     }
 
     /// What becomes of a text that the server cannot say in UTF-8: the next attempt reads texts as they are stored.
     fn reads_raw(&self, failure: &Failure) -> SourceError {
         let (label, table) = (self.target.label(), self.table.relation.quoted());
         if self.target.read_raw() {
-            return SourceError::Retry(format!("{label}: table {table} is read as it is stored: {}", failure.message));
+            return SourceError::Retry(
+                format!("{label}: table {table} is read as it is stored: {}", failure.message).into(),
+            );
         }
-        SourceError::Stop(format!("{label}: table {table} cannot be copied: {}; {MEND}", failure.message))
+        SourceError::Stop(format!("{label}: table {table} cannot be copied: {}; {MEND}", failure.message).into())
     }
 
     /// Whether what was read is what the snapshot saw. Nobody holds a lock on a table before it is its turn. One that was
@@ -261,7 +311,9 @@ impl TableReader {
             let answer = self.sql.query(question, &[&id, &name, &may_be_empty]).await;
             if answer.map_err(|failure| failure.at(&label))?.first().is_some_and(|row| row.get(0)) {
                 let cause = "was rewritten or replaced before its copy began";
-                return Err(SourceError::Retry(format!("{label}: table {name} {cause}: a new snapshot is taken")));
+                return Err(SourceError::Retry(
+                    format!("{label}: table {name} {cause}: a new snapshot is taken").into(),
+                ));
             }
         }
         Ok(())
@@ -302,10 +354,13 @@ impl CopyReader for TableReader {
                 // A table without columns has empty lines, as one empty text has.
                 let none = self.shape.schema.columns.is_empty();
                 let row = if none { Ok(Vec::new()) } else { cells(&line, self.shape.schema.columns.len()) };
-                let copied =
-                    |cells| self.shape.copied(cells, self.target.name(), number).map_err(|unreadable| unreadable.cause);
+                let copied = |cells| {
+                    self.shape
+                        .copied(cells, self.target.name(), number)
+                        .map_err(|unreadable| unreadable.cause.to_string())
+                };
                 let row = row.and_then(copied);
-                let damage = |e| SourceError::Stop(format!("{label}: copying {}: {e}", self.shape.schema.name));
+                let damage = |e| SourceError::Stop(format!("{label}: copying {}: {e}", self.shape.schema.name).into());
                 page.push(row.map_err(damage)?);
                 self.count += 1;
             }

@@ -3,10 +3,13 @@
 //! (`rights`), which are shards of Citus (`shards`), and copies of them (`copy`).
 
 pub mod copy;
+pub mod definitions;
 pub mod publication_watch;
 pub mod relation;
 pub mod rights;
 mod row_identity;
 pub mod rules;
 pub mod shards;
+mod traces;
 mod type_parts;
+pub mod unpublished;

@@ -3,9 +3,11 @@
 use super::row_identity::{RowIdentity, SentColumns, identify};
 use super::rules::TableRules;
 use super::shards::{CitusNode, DistributedTable, LocalTable, TableKind};
+use super::traces;
 use super::type_parts::TypeParts;
 use crate::coordinator::{PublishedColumn, PublishedTable, Scope, Spoken};
 use crate::postgres::{Failure, Sql, quote};
+use crate::problem::{Problem, Server};
 use crate::record::{Column, table_name};
 use crate::source::postgres::decoding::tuple::{ReplicaIdentity, Shape};
 use crate::source::{Catalog, SourceError};
@@ -29,6 +31,15 @@ pub struct RelationColumn {
     pub key: bool,
 }
 
+impl RelationColumn {
+    /// As the transaction log describes it; `names` are those of [`type_names`].
+    pub(super) fn logged(&self, names: &HashMap<u32, String>) -> Column {
+        // A type that was dropped since is text like every other.
+        let type_name = names.get(&self.type_id).cloned().unwrap_or_else(|| "text".into());
+        Column { name: self.name.clone(), type_name, key: self.key }
+    }
+}
+
 /// A table as the server describes it.
 #[derive(Clone)]
 pub struct Relation {
@@ -41,7 +52,7 @@ pub struct Relation {
     /// What updates and deletes carry of the old row.
     pub identity: ReplicaIdentity,
     /// See [`RowIdentity::unreadable`].
-    pub unreadable: Option<String>,
+    pub unreadable: Option<Problem>,
     pub columns: Vec<RelationColumn>,
     /// Columns that a RELATION message does not have yet: the stream is behind.
     pub later: Vec<RelationColumn>,
@@ -166,18 +177,13 @@ impl Relation {
     pub async fn shape(
         self,
         sql: &mut Sql,
-        server: &str,
+        server: &Server,
         catalog: &dyn Catalog,
         relation: Option<u32>,
     ) -> Result<Shape, SourceError> {
-        let names = type_names(sql, &self.columns).await.map_err(|failure| failure.at(server))?;
-        let column = |column: &RelationColumn| Column {
-            name: column.name.clone(),
-            // A type that was dropped since is text like every other.
-            type_name: names.get(&column.type_id).cloned().unwrap_or_else(|| "text".into()),
-            key: column.key,
-        };
-        let columns = self.columns.iter().map(column).collect();
+        let types: Vec<u32> = self.columns.iter().map(|column| column.type_id).collect();
+        let names = type_names(sql, &types).await.map_err(|failure| failure.at(server))?;
+        let columns = self.columns.iter().map(|column| column.logged(&names)).collect();
         let spoken = relation.map(|relation| Spoken { relation, content: self.content() });
         let schema = catalog.table(&self.name(), columns, spoken).await?;
         Ok(Shape { schema, identity: self.identity, unreadable: self.unreadable })
@@ -196,14 +202,14 @@ impl Relation {
     }
 }
 
-/// What the log calls the types of these columns, by number. Only types that somebody made are asked for.
-async fn type_names(sql: &mut Sql, columns: &[RelationColumn]) -> Result<HashMap<u32, String>, Failure> {
+/// What the log calls these types, by number. Only types that somebody made are asked for.
+pub(super) async fn type_names(sql: &mut Sql, types: &[u32]) -> Result<HashMap<u32, String>, Failure> {
     let mut names = HashMap::new();
     let mut made = Vec::new();
-    for column in columns {
-        match Type::from_oid(column.type_id) {
-            Some(known) => drop(names.insert(column.type_id, known.name().to_owned())),
-            None => made.push(column.type_id),
+    for &oid in types {
+        match Type::from_oid(oid) {
+            Some(known) => drop(names.insert(oid, known.name().to_owned())),
+            None => made.push(oid),
         }
     }
     if made.is_empty() {
@@ -361,11 +367,13 @@ pub async fn published(sql: &mut Sql, publication: &str) -> Result<Vec<Published
     }
     let types_of =
         |table: &PublishedRelation| table.relation.columns.iter().map(|column| column.type_id).collect::<Vec<_>>();
+    let mut traces = traces::ask(sql, publication, &tables).await?;
     let parts = TypeParts::ask(sql, tables.iter().flat_map(types_of)).await?;
     for table in &mut tables {
         let key = table.relation.columns.iter().filter(|column| column.key).map(|column| column.number);
         let mut types = parts.of(types_of(table).into_iter(), key);
         types.extend(table.distributed.iter().map(|table| format!(",{}", table.distribution)));
+        types.extend(traces.remove(&table.relation.id).filter(|_| table.distributed.is_none()));
         table.scope = Scope { types: &types, ..Scope::read(&table.scope) }.to_string();
     }
     Ok(tables)

@@ -7,6 +7,7 @@
 //! an update means.
 
 use crate::postgres::{Failure, Sql, quote};
+use crate::problem::{Kind, Problem};
 use crate::source::postgres::decoding::tuple::ReplicaIdentity;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -29,7 +30,7 @@ pub struct RowIdentity {
     /// The columns that the table's own identity has, sent or not.
     pub own: Names,
     /// Why updates and deletes cannot be followed although they come, and what mends that.
-    pub unreadable: Option<String>,
+    pub unreadable: Option<Problem>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -100,7 +101,7 @@ impl TableKeys {
         RowIdentity { key: Names::new(), identity, own, unreadable }
     }
 
-    fn unreadable(&self, own: &Names, sent: &BTreeSet<&str>) -> String {
+    fn unreadable(&self, own: &Names, sent: &BTreeSet<&str>) -> Problem {
         let unsent: Vec<String> =
             own.iter().filter(|name| !sent.contains(name.as_str())).map(|name| quote(name)).collect();
         let cause = match &unsent[..] {
@@ -112,7 +113,7 @@ impl TableKeys {
         altered.extend(&self.not_full);
         altered.dedup();
         let full = |table: &&String| format!("ALTER TABLE {table} REPLICA IDENTITY FULL;");
-        format!("{cause}; run at the source:\n{}", altered.iter().map(full).collect::<Vec<_>>().join("\n"))
+        Problem::new(Kind::ReplicaIdentity, cause).with_sql(altered.iter().map(full).collect::<Vec<_>>().join("\n"))
     }
 }
 

@@ -175,7 +175,12 @@ impl Catalog for Renaming {
         self.catalog.table(renamed.as_deref().unwrap_or(name), columns, spoken).await
     }
 
-    async fn leave_out(&self, table: &str, end: Option<OpId>, cause: (&str, bool)) -> Result<(), SourceError> {
+    async fn leave_out(
+        &self,
+        table: &str,
+        end: Option<OpId>,
+        cause: (&crate::problem::Problem, bool),
+    ) -> Result<(), SourceError> {
         // A shape has its table's name at the replica.
         self.catalog.leave_out(table, end, cause).await
     }

@@ -403,15 +403,14 @@ fn check_positions(batch: &ApplyBatch) -> Result {
     let mut before = batch.follows.next();
     for Decided { position, .. } in &batch.work {
         if *position < before || *position > batch.through {
-            return Err(TabletError::Refused(format!(
-                "malformed batch: a decision at {position} between {before} and {}",
-                batch.through
-            )));
+            return Err(TabletError::Refused(
+                format!("malformed batch: a decision at {position} between {before} and {}", batch.through).into(),
+            ));
         }
         before = *position;
     }
     if batch.through < batch.follows {
-        return Err(TabletError::Refused(format!("malformed batch: it moves from {} back", batch.follows)));
+        return Err(TabletError::Refused(format!("malformed batch: it moves from {} back", batch.follows).into()));
     }
     Ok(())
 }

@@ -133,7 +133,7 @@ impl<S: Store> TabletState<S> {
                 "it lacks provisional records of the local transaction that committed at {}: it lost acknowledged writes; bring \
                  its newest folder back",
                 commit.time
-            )));
+            ).into()));
         }
         let done = self.partly_applied.take().map_or(0, |part| part.records);
         (done..commit.records).try_for_each(|number| self.apply_local_record(step, commit, number))?;

@@ -38,9 +38,10 @@ impl<S: Store> TabletState<S> {
             return Ok(row);
         }
         if self.shared.truncations().is_behind(table, stream) && self.copies.get(part).is_none() {
-            return Err(TabletError::Indeterminate(format!(
-                "rows of a copy of table {table} are here, and the log up to its beginning is not heard yet"
-            )));
+            return Err(TabletError::Indeterminate(
+                format!("rows of a copy of table {table} are here, and the log up to its beginning is not heard yet")
+                    .into(),
+            ));
         }
         let found = self.staged_row((stream, connection, xid), &rolled_back, table, &from.0)?;
         if self.fill_from(table, &mut row, found)?.ok_or_else(missing)? {
@@ -78,7 +79,7 @@ impl<S: Store> TabletState<S> {
             return Err(TabletError::Indeterminate(format!(
                 "a row that stream {stream} moved leaves cells unchanged, and the row that they are to be taken from comes \
                  with the copy of table {table}, which runs"
-            )));
+            ).into()));
         }
         let Some(earlier) = earlier else {
             // Nothing is seen of the table before a copy that has not begun yet or is complete: it has the row under its
@@ -126,7 +127,7 @@ impl<S: Store> TabletState<S> {
                     "key {:?} of table {table} holds a row that is itself filled from another key, and only when its \
                      transaction is applied",
                     crate::record::Key(key.to_vec().into())
-                )));
+                ).into()));
             }
         };
         Ok(())

@@ -126,7 +126,7 @@ impl<S: Store> TabletState<S> {
     }
 
     fn check(&self, batch: &ProvisionalBatch) -> Result {
-        let malformed = |why: String| Err(TabletError::Refused(format!("malformed batch: {why}")));
+        let malformed = |why: String| Err(TabletError::Refused(format!("malformed batch: {why}").into()));
         if batch.upto < batch.follows {
             return malformed(format!("it moves from {} back to {}", batch.follows, batch.upto));
         }
@@ -145,9 +145,9 @@ impl<S: Store> TabletState<S> {
                 // The tablet's own WAL could not say what its rows are.
                 if self.options.wal && self.schemas.get(write.table, version).is_none() {
                     let table = write.table;
-                    return Err(TabletError::Refused(format!(
-                        "the shape of table {table} is not known here: send it with the batch"
-                    )));
+                    return Err(TabletError::Refused(
+                        format!("the shape of table {table} is not known here: send it with the batch").into(),
+                    ));
                 }
             }
             check_keys(part.writes.iter().map(|write| (&write.key, &write.op)))?;

@@ -54,7 +54,9 @@ impl<S: Store> TabletState<S> {
         let (time, safe) = (HybridTime::from_u64(request.hybrid_time), self.heard.safe_time);
         self.local.pin(time);
         if time > safe {
-            return Err(TabletError::Indeterminate(format!("its safe time is {safe}, and has not reached {time} yet")));
+            return Err(TabletError::Indeterminate(
+                format!("its safe time is {safe}, and has not reached {time} yet").into(),
+            ));
         }
         // Before a copy was shown, rows may have been hidden that no reader was to miss.
         let shown =

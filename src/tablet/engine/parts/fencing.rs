@@ -56,11 +56,14 @@ impl Fencing {
                 self.binding = Some(binding);
             }
             Some(held) if held.log_id != log_id || held.tablet != tablet => {
-                return Err(TabletError::Refused(format!(
-                    "it is bound to log {} as {}, not to log {log_id} as {tablet}; \
+                return Err(TabletError::Refused(
+                    format!(
+                        "it is bound to log {} as {}, not to log {log_id} as {tablet}; \
                      start with the data folder of that log, or with an empty one",
-                    held.log_id, held.tablet
-                )));
+                        held.log_id, held.tablet
+                    )
+                    .into(),
+                ));
             }
             Some(_) => self.admit_owner(store, owner)?,
         }

@@ -51,12 +51,14 @@ pub(crate) fn check_keys<'a>(writes: impl IntoIterator<Item = (&'a Key, &'a Writ
         };
         keys.into_iter().flatten().try_for_each(check_key)?;
         if matches!(op, WriteOp::Put { .. }) && Key::is_content(&key.0) {
-            return Err(TabletError::Refused(format!("a row is put under {key:?}, which names a content and no row")));
+            return Err(TabletError::Refused(
+                format!("a row is put under {key:?}, which names a content and no row").into(),
+            ));
         }
         if matches!(op, WriteOp::Remove(_)) && !Key::is_content(&key.0) {
-            return Err(TabletError::Refused(format!(
-                "a row is removed by what it holds under {key:?}, which names a row"
-            )));
+            return Err(TabletError::Refused(
+                format!("a row is removed by what it holds under {key:?}, which names a row").into(),
+            ));
         }
     }
     Ok(())
@@ -66,10 +68,12 @@ pub(crate) fn check_keys<'a>(writes: impl IntoIterator<Item = (&'a Key, &'a Writ
 pub(crate) fn check_key(key: &Key) -> Result {
     if key.0.len() > KEY_BYTES_MAX {
         let bytes = key.0.len();
-        return Err(TabletError::Refused(format!("a key of {bytes} bytes is above the limit of {KEY_BYTES_MAX}")));
+        return Err(TabletError::Refused(
+            format!("a key of {bytes} bytes is above the limit of {KEY_BYTES_MAX}").into(),
+        ));
     }
     if !keys::ends_itself(&key.0) {
-        return Err(TabletError::Refused(format!("malformed batch: {key:?} is no encoded key")));
+        return Err(TabletError::Refused(format!("malformed batch: {key:?} is no encoded key").into()));
     }
     Ok(())
 }

@@ -46,7 +46,7 @@ impl Removals {
         Err(TabletError::Refused(format!(
             "stream {stream} removed a row of table {name}, which has no primary key, and no such row is here: a column of \
              it came and went in between, or rows were lost; untorn recopy --table {name} copies it anew, and the stream goes on"
-        )))
+        ).into()))
     }
 
     /// The key of a row of this content that is there at a time.

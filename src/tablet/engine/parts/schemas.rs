@@ -84,7 +84,7 @@ impl Schemas {
                         "column {place} of a row of table {table} is unchanged since schema version {}, which has no such \
                          column here",
                         base.schema_version
-                    )));
+                    ).into()));
                 }
             };
             *cell = if planted(Bug::UnchangedIsEmpty) { Cell::Text(Default::default()) } else { found.clone() };

@@ -221,7 +221,7 @@ impl OwnWal {
         use cdc::write::Operation;
         let row = row.map(|row| decode_row(row.0)).transpose()?;
         let Some(schema) = schemas.get(write.table, row.as_ref().map(|row| row.schema_version)) else {
-            return Err(TabletError::Refused(format!("the shape of table {} is not known here", write.table)));
+            return Err(TabletError::Refused(format!("the shape of table {} is not known here", write.table).into()));
         };
         let table = schema.name.clone();
         if self.known.insert((schema.table, schema.version)) {

@@ -2,7 +2,7 @@
 
 use super::group::DecisionBatch;
 use crate::coordinator::{Decided, Work};
-use crate::tablet::postgres::error::{ReplicaError, ServerError};
+use crate::tablet::postgres::error::{ReplicaError, tablet_error};
 use crate::tablet::postgres::sessions::all_servers::Sessions;
 use crate::tablet::postgres::state::applied::DurableProgress;
 use crate::tablet::postgres::state::table_parts::{PartSwitch, parts_shown};
@@ -40,7 +40,7 @@ impl<S: Store> PostgresTablet<S> {
         if !self.options.synchronous_commit {
             let asked = session.first().wal().await;
             let (flushed, written) =
-                asked.map_err(|failure| ServerError::of(&failure).at(session.label(), session.role()))?;
+                asked.map_err(|failure| tablet_error(&failure, session.label(), session.role()))?;
             server.unforgotten.durable_at(written, DurableProgress { through, progress: server.progress.position });
             server.unforgotten.flushed(flushed);
         }

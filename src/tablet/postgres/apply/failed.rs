@@ -3,7 +3,8 @@
 use crate::coordinator::Decided;
 use crate::postgres::Failure;
 use crate::tablet::TabletError;
-use crate::tablet::postgres::error::{ReplicaError, ServerError, StatementError, is_refusal};
+use crate::tablet::postgres::checks::remedy;
+use crate::tablet::postgres::error::{ReplicaError, StatementError, is_refusal, tablet_error};
 use crate::tablet::postgres::sessions::all_servers::Sessions;
 use crate::tablet::postgres::state::{PostgresTablet, ServerState};
 use crate::tablet::store::Store;
@@ -18,27 +19,41 @@ impl<S: Store> PostgresTablet<S> {
         work: &Arc<[Decided]>,
         error: ReplicaError,
     ) -> TabletError {
+        let mut copied = None;
         let (error, said) = match error {
             ReplicaError::Tablet(error) => (error, None),
+            ReplicaError::Copy(shape, failure) => {
+                copied = Some(shape);
+                (tablet_error(&failure, session.label(), session.role()), Some(failure))
+            }
             // The next session finds out where it is, and whose.
             ReplicaError::ProgressMoved => {
-                return TabletError::Indeterminate(format!("{}: its progress is not where it was", session.label()));
+                return TabletError::Indeterminate(
+                    format!("{}: its progress is not where it was", session.label()).into(),
+                );
             }
             ReplicaError::Server(StatementError { failure, .. }) => {
-                (ServerError::of(&failure).at(session.label(), session.role()), Some(failure))
+                (tablet_error(&failure, session.label(), session.role()), Some(failure))
             }
         };
         self.forget_shapes();
         if session.roll_back().await.is_err() {
             return error;
         }
-        let answer = match (error, said) {
-            (_, Some(failure)) if !is_refusal(&failure) => lost(&mut session, &failure).await,
+        let answer = match (error, said, copied) {
+            (_, Some(failure), _) if !is_refusal(&failure) => self.not_refused(&mut session, &failure).await,
+            (TabletError::Refused(problem), Some(failure), Some(shape)) => {
+                let message = format!("a copy of table {} cannot be shown: {}", shape.quoted, problem.message);
+                let problem = problem.with_message(message);
+                let advised =
+                    remedy::advise(&mut session.current_session().sql, problem.clone(), &failure, &shape).await;
+                TabletError::Refused(advised.unwrap_or(problem))
+            }
             // Also where the run could not even be prepared: a row that one of its transactions needs may be gone.
-            (error @ TabletError::Refused(_), _) => {
+            (error @ TabletError::Refused(_), ..) => {
                 Box::pin(self.find_refused_write(server, &mut session, work, error)).await
             }
-            (error, _) => error,
+            (error, ..) => error,
         };
         if session.roll_back().await.is_ok() {
             server.session = Some(session);
@@ -47,15 +62,25 @@ impl<S: Store> PostgresTablet<S> {
         self.forget_shapes();
         answer
     }
-}
 
-/// What a failure that passes means; who holds the lock, if that is it.
-async fn lost(session: &mut Sessions, failure: &Failure) -> TabletError {
-    let mut failure = failure.clone();
-    if failure.code == "55P03"
-        && let Ok(holders) = session.lock_holders().await
-    {
-        failure.message = format!("{}; {holders}", failure.message);
+    /// An error that no row is the cause of: with who holds the lock, or with the privileges that are missing.
+    async fn not_refused(&self, session: &mut Sessions, failure: &Failure) -> TabletError {
+        let mut failure = failure.clone();
+        if failure.code == "55P03"
+            && let Ok(holders) = session.lock_holders().await
+        {
+            failure.message = format!("{}; {holders}", failure.message);
+        }
+        let error = tablet_error(&failure, session.label(), session.role());
+        let (TabletError::Refused(problem), "aclcheck_error") = (&error, &*failure.origin.routine) else {
+            return error;
+        };
+        // The error does not name the table's schema.
+        let tables: Vec<String> =
+            self.staging.learned().await.into_iter().flatten().map(|schema| schema.name).collect();
+        match remedy::table_grants(&mut session.current_session().sql, &tables).await {
+            Ok(grants) if !grants.is_empty() => TabletError::Refused(problem.clone().with_sql(grants)),
+            _ => error,
+        }
     }
-    ServerError::of(&failure).at(session.label(), session.role())
 }

@@ -4,18 +4,17 @@
 use super::group::{Group, GroupCommit};
 use super::run::Preparation;
 use crate::coordinator::{Decided, Work};
-use crate::postgres::Failure;
-use crate::record::{SourceTabletId, TableId};
+use crate::problem::{Details, Kind, Problem, command};
+use crate::record::{SourceTabletId, TableId, TransactionId};
 use crate::tablet::engine::Cursor;
-use crate::tablet::postgres::checks::{narrow_columns, onward_publication};
-use crate::tablet::postgres::error::{NO_ROW, ReplicaError, ServerError, StatementError, is_refusal};
+use crate::tablet::postgres::checks::remedy;
+use crate::tablet::postgres::error::{NO_ROW, ReplicaError, SHARED_TRUNCATE, StatementError, is_refusal, tablet_error};
 use crate::tablet::postgres::rows::changes::{Changes, ColumnarRows};
 use crate::tablet::postgres::rows::coalesce::PutBy;
+use crate::tablet::postgres::rows::narrow_columns;
 use crate::tablet::postgres::sessions::all_servers::Sessions;
 use crate::tablet::postgres::state::{PostgresTablet, RefusedTransaction, ServerState};
 use crate::tablet::postgres::statements::change::PutMode;
-use crate::tablet::postgres::tables::names::quoted;
-use crate::tablet::postgres::tables::shape::TableShape;
 use crate::tablet::store::Store;
 use crate::tablet::{RefusedWrite, TabletError};
 use std::ops::Range;
@@ -23,6 +22,48 @@ use std::sync::Arc;
 
 /// A stream's part of a table.
 type TablePart = (TableId, SourceTabletId);
+
+/// A row that the server refuses.
+struct RefusedRow {
+    /// Empty where no single row is refused.
+    key: String,
+    refusal: StatementError,
+    /// With its table and its remedy, where they are known.
+    advice: Problem,
+    /// The part whose copy would bring a row that is missing.
+    lacks: Option<TablePart>,
+}
+
+impl RefusedRow {
+    fn problem(&self, transaction: TransactionId) -> Problem {
+        let (Self { key, refusal: StatementError { failure, statement }, advice, .. }, id) =
+            (self, transaction.to_string());
+        let skip = command("skip", &id);
+        let row = if key.is_empty() { String::new() } else { format!(", row {key}") };
+        let what = format!("it refuses transaction {id}{row}: {}", failure.message);
+        let details = Details { transaction: Some(id), ..advice.clone().into_details() };
+        if failure.code == SHARED_TRUNCATE {
+            let problem = Problem::from(Details { kind: Kind::SharedTruncate, message: what, ..details });
+            return problem
+                .with_remedy("skip it, and copy the table again")
+                .with_command(skip)
+                .with_recopy(&failure.origin.table);
+        }
+        let message = format!("{what} (SQLSTATE {}), in the statement {statement}", failure.code);
+        let problem = Problem::from(Details { message, ..details });
+        match (&advice.remedy, &advice.sql) {
+            (Some(remedy), Some(_)) => {
+                problem.with_remedy(format!("`{skip}` would give the transaction up, but {remedy}"))
+            }
+            (remedy, _) => {
+                let fix = remedy.as_deref().unwrap_or("fix the cause");
+                problem
+                    .with_remedy(format!("{fix} (`untorn retry` tries at once), or give the transaction up"))
+                    .with_command(skip)
+            }
+        }
+    }
+}
 
 impl<S: Store> PostgresTablet<S> {
     /// Finds what the server refuses among decisions that it has not applied: `whole` is what is known of all of them. Those
@@ -39,9 +80,9 @@ impl<S: Store> PostgresTablet<S> {
             Ok(found) => found,
             Err(ReplicaError::Tablet(error)) => return error,
             Err(ReplicaError::Server(refusal)) => {
-                return ServerError::of(&refusal.failure).at(session.label(), session.role());
+                return tablet_error(&refusal.failure, session.label(), session.role());
             }
-            Err(ReplicaError::ProgressMoved) => return whole,
+            Err(ReplicaError::ProgressMoved | ReplicaError::Copy(..)) => return whole,
         };
         let Some((number, refused, lacks)) = found else { return whole };
         // Everything before its cut is not to wait for it; what fails of that is told when it is tried again.
@@ -93,15 +134,10 @@ impl<S: Store> PostgresTablet<S> {
             };
             session.text("ROLLBACK TO whole").await?;
             let found = self.find_key(session, work, number, run).await?;
-            let (key, refusal, lacks) = found.unwrap_or_else(|| (String::new(), refusal, None));
-            let refused = RefusedWrite {
-                server: session.label().to_owned(),
-                transaction: *transaction,
-                position: *position,
-                key,
-                statement: refusal.statement,
-                message: with_code(&refusal.failure),
-            };
+            let advice = session.label().problem(Kind::RowRefused, "");
+            let row = found.unwrap_or(RefusedRow { key: String::new(), refusal, advice, lacks: None });
+            let (problem, RefusedRow { key, lacks, .. }) = (row.problem(*transaction), row);
+            let refused = RefusedWrite { transaction: *transaction, position: *position, key, problem };
             return Ok(Some((number, refused, lacks)));
         }
         Ok(None)
@@ -133,7 +169,7 @@ impl<S: Store> PostgresTablet<S> {
         work: &Arc<[Decided]>,
         number: usize,
         (at, keys): (Cursor, usize),
-    ) -> Result<Option<(String, StatementError, Option<TablePart>)>, ReplicaError> {
+    ) -> Result<Option<RefusedRow>, ReplicaError> {
         let (mut from, mut many) = (0, keys.div_ceil(2));
         while from < keys {
             let few = from..from + many;
@@ -147,26 +183,25 @@ impl<S: Store> PostgresTablet<S> {
                     session.text("RELEASE few").await?;
                     from += many;
                 }
-                Some(mut refusal) if many == 1 => {
+                Some(refusal) if many == 1 => {
                     session.text("ROLLBACK TO few").await?;
-                    if let Some(values) = values.filter(|_| refusal.failure.code == "22P02") {
-                        let labels = session.current_session().lacks_labels(values).await?;
-                        if !labels.is_empty() {
-                            refusal.failure.message +=
-                                &format!(" (the source's type has labels that are missing here; run: {labels})");
-                        }
-                    }
-                    if narrow_columns::TOO_NARROW.contains(&&*refusal.failure.code) && !widened.is_empty() {
-                        refusal.failure.message += &format!(" (the source has more room for it; run: {widened})");
-                    }
-                    let mut lacks = None;
+                    let (failure, mut lacks) = (&refusal.failure, None);
+                    let mut advice = session.label().problem(Kind::RowRefused, "");
                     if let Some((shape, stream)) = table {
-                        refusal.failure.message += &remedy(&refusal.failure, &shape);
+                        advice = remedy::advise(&mut session.current_session().sql, advice, failure, &shape).await?;
                         // What a trigger does to a row, it does to that of a copy, too.
-                        let comes = refusal.failure.code == NO_ROW && !shape.leaves_out;
+                        let comes = failure.code == NO_ROW && !shape.leaves_out;
                         lacks = stream.filter(|_| comes).map(|stream| (shape.schema.table, stream));
                     }
-                    return Ok(first.map(|key| (key, refusal, lacks)));
+                    if let Some(values) = values.filter(|_| failure.origin.routine == "enum_in") {
+                        let labels = session.current_session().lacks_labels(values).await?;
+                        advice =
+                            advice.with_remedy("the source's type has labels that are missing here").with_sql(labels);
+                    }
+                    if narrow_columns::TOO_NARROW.contains(&&*failure.code) && !widened.is_empty() {
+                        advice = advice.with_remedy("the source has more room for the value").with_sql(widened);
+                    }
+                    return Ok(first.map(|key| RefusedRow { key, refusal, advice, lacks }));
                 }
                 Some(_) => {
                     session.text("ROLLBACK TO few").await?;
@@ -210,34 +245,6 @@ impl Sessions {
             refused => Ok(refused),
         }
     }
-}
-
-/// What a table of the server's needs so that it takes such a row, where that can be told from what the server said.
-fn remedy(failure: &Failure, shape: &TableShape) -> String {
-    let table = &shape.quoted;
-    if let Some(mend) = onward_publication::mend(failure, table) {
-        return format!(" (a publication of this server's asks for it; run: {mend})");
-    }
-    match &*failure.code {
-        "23514" if shape.parted => {
-            let part = quoted(&format!("{}_default", shape.schema.name));
-            format!(
-                " (if none of its partitions takes the row, run: CREATE TABLE {part} PARTITION OF {table} DEFAULT;)"
-            )
-        }
-        "22P02" if failure.message.contains("malformed record literal") => {
-            " (a composite type has other attributes here; `untorn check --connect` prints the ALTER TYPE that it needs)".to_owned()
-        }
-        "22P05" => " (the encoding of this database lacks a character; one with ENCODING 'UTF8' has all)".to_owned(),
-        "23505" if shape.leaves_out => {
-            " (a trigger or rule here may have given the row another key, or another table)".to_owned()
-        }
-        _ => String::new(),
-    }
-}
-
-fn with_code(failure: &Failure) -> String {
-    format!("{} (SQLSTATE {})", failure.message, failure.code)
 }
 
 /// Each value of a run that has one row, with the type that it is read as.

@@ -3,7 +3,7 @@
 //! them; the storage gives back their room.
 
 use crate::record::{LogPosition, TableId};
-use crate::tablet::postgres::error::ServerError;
+use crate::tablet::postgres::error::tablet_error;
 use crate::tablet::postgres::state::PostgresTablet;
 use crate::tablet::store::Store;
 use crate::tablet::{Applied, TabletError, TabletLeader};
@@ -24,7 +24,7 @@ impl<S: Store> PostgresTablet<S> {
             if server.unwritten {
                 let mut session = self.session(&mut server).await?;
                 let passed = session.barrier().await;
-                passed.map_err(|failure| ServerError::of(&failure).at(session.label(), session.role()))?;
+                passed.map_err(|failure| tablet_error(&failure, session.label(), session.role()))?;
                 (server.session, server.unwritten) = (Some(session), false);
             }
             server.note_durable();

@@ -1,15 +1,16 @@
 //! What `untorn check --connect` asks a replica server: rights, what untorn keeps there, and the tables. Nothing is changed
 //! there.
 
-use super::{citus, onward_publication};
+use super::{citus, onward_publication, remedy};
 use crate::postgres::{Failure, Finding, Sql, Target, quote};
+use crate::problem::{Kind, Problem};
 use crate::record::TableSchema;
-use crate::tablet::postgres::error::ServerError;
-use crate::tablet::postgres::sessions::take_over::{FORMAT, NO_PREPARED};
+use crate::tablet::postgres::error::tablet_error;
+use crate::tablet::postgres::sessions::take_over::{FORMAT, no_prepared_transactions};
 use crate::tablet::postgres::tables::catalogue::{CatalogTable, catalogued};
-use crate::tablet::postgres::tables::find::{MissingPolicy, ShapeError, find, missing_types, other_types};
+use crate::tablet::postgres::tables::find::{Lineage, MissingPolicy, ShapeError, find, other_types};
 use crate::tablet::postgres::tables::types::Types;
-use crate::tablet::postgres::tables::{names, partitions, types};
+use crate::tablet::postgres::tables::{create, names, partitions, types};
 use std::collections::BTreeSet;
 
 /// The oldest version, as `server_version_num` says it: rights to set a parameter came with it.
@@ -37,14 +38,13 @@ pub async fn check(
     several: bool,
 ) -> Result<ReplicaFindings, String> {
     let label = target.label();
-    let failed = |failure: Failure| ServerError::of(&failure).at(&label, target.user()).to_string();
+    let failed = |failure: Failure| tablet_error(&failure, &label, target.user()).to_string();
     let mut sql = target.sql().await.map_err(failed)?;
     let mut checking = ServerCheck { server: &label, role: target.user(), findings: Vec::new(), shows: Vec::new() };
     let summary = checking.ask(&mut sql, tables, missing).await.map_err(failed)?;
     checking.types(tables, types, &types::made(&mut sql).await.map_err(failed)?);
     if several && sql.text("SHOW max_prepared_transactions").await.map_err(failed)?.as_deref() == Some("0") {
-        let (text, mend) = NO_PREPARED.split_once('\n').unwrap_or((NO_PREPARED, ""));
-        checking.fault(text, mend);
+        checking.lacks(&no_prepared_transactions(&label));
     }
     for (fault, text, mend) in citus::findings(&mut sql, tables, several).await.map_err(failed)? {
         checking.found(fault, &text, mend);
@@ -79,9 +79,12 @@ impl ServerCheck<'_> {
     }
 
     /// What the start would say of a table, with its SQL behind it.
-    fn lacks(&mut self, what: &str) {
-        let (text, mend) = what.split_once("; run there:\n").unwrap_or((what, ""));
-        self.fault(text, mend);
+    fn lacks(&mut self, problem: &Problem) {
+        let text = problem
+            .remedy
+            .as_ref()
+            .map_or_else(|| problem.message.clone(), |remedy| format!("{}; {remedy}", problem.message));
+        self.fault(text, problem.sql.clone().unwrap_or_default());
     }
 
     async fn ask(&mut self, sql: &mut Sql, tables: &[TableSchema], missing: MissingPolicy) -> Result<String, Failure> {
@@ -215,10 +218,15 @@ impl ServerCheck<'_> {
 
     /// Names the types that a missing table needs and the server lacks.
     async fn needs_types(&mut self, sql: &mut Sql, table: &TableSchema, quoted: &str) -> Result<(), Failure> {
-        let types = missing_types(sql, table).await?.join(", ");
+        let types = create::types(sql, &table.columns.iter().collect::<Vec<_>>()).await?;
+        let types = types
+            .into_iter()
+            .filter(|(_, found)| found.is_none())
+            .map(|(name, _)| quote(&name))
+            .collect::<Vec<_>>()
+            .join(", ");
         if !types.is_empty() {
-            let text =
-                format!("table {quoted} needs types {types}: create them as at the source, in the role's search_path");
+            let text = format!("table {quoted} needs types {types}: create them as at the source");
             self.fault(text, "");
         }
         Ok(())
@@ -250,7 +258,7 @@ impl ServerCheck<'_> {
         missing: MissingPolicy,
         quoted: &str,
     ) -> Result<Option<String>, Failure> {
-        match find(sql, table, MissingPolicy::default(), &[]).await {
+        match find(sql, table, MissingPolicy::default(), &Lineage::default()).await {
             Ok(shape) => {
                 if let Err(what) = shape.check_apart(all.iter()) {
                     self.lacks(&what);
@@ -258,7 +266,7 @@ impl ServerCheck<'_> {
                 return Ok(Some(shape.rows));
             }
             Err(ShapeError::Server(failure)) => return Err(failure),
-            Err(ShapeError::Lacks(what)) if missing.add_columns && what.contains("lacks columns") => {
+            Err(ShapeError::Lacks(what)) if missing.add_columns && what.kind == Kind::ColumnMissing => {
                 self.owns(sql, quoted).await?;
             }
             Err(ShapeError::Lacks(what)) => self.lacks(&what),
@@ -288,8 +296,7 @@ impl ServerCheck<'_> {
             let text = format!("table {quoted} has row security, which would hide rows from the role");
             self.fault(text, format!("ALTER ROLE {} BYPASSRLS;", quote(self.role)));
         } else if new && !sql.query(&format!("SELECT FROM {rows} LIMIT 1"), &[]).await?.is_empty() {
-            let text = format!("table {quoted} holds rows already, and the initial copy brings all of them");
-            self.fault(text, format!("TRUNCATE {rows};"));
+            self.lacks(&remedy::not_empty(sql, quoted, rows).await?);
         }
         Ok(())
     }
@@ -320,6 +327,12 @@ impl ServerCheck<'_> {
                 ),
                 format!("ALTER TABLE {quoted} ALTER COLUMN {name} DROP NOT NULL;"),
             );
+        }
+        for name in found.not_valid.iter().map(|name| quote(name)) {
+            let text = format!(
+                "constraint {name} of table {quoted} is NOT VALID: old rows of the source may violate it, and stop the copy"
+            );
+            self.found(false, &text, format!("ALTER TABLE {quoted} DROP CONSTRAINT {name};"));
         }
         if found.unlogged {
             let text =

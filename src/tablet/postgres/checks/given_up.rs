@@ -3,25 +3,26 @@
 use crate::coordinator::{Decided, Work};
 use crate::limits::REPLICA_RUN_BYTES;
 use crate::record::{Key, TableId, TransactionId};
-use crate::tablet::TabletError;
 use crate::tablet::engine::Cursor;
 use crate::tablet::postgres::state::{PostgresTablet, RefusedTransaction, ServerState};
 use crate::tablet::store::Store;
+use crate::tablet::{SkipEffects, TabletError};
 use rustc_hash::FxHashSet;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 type Row = (TableId, Key);
 
 impl<S: Store> PostgresTablet<S> {
-    /// Marks the refused transaction as given up, and answers its dependents.
+    /// Marks the refused transaction as given up, and returns what it affects.
     pub(crate) async fn give_up(
         &self,
         server: &mut ServerState,
         transaction: TransactionId,
-    ) -> Result<Vec<TransactionId>, TabletError> {
+    ) -> Result<SkipEffects, TabletError> {
         let is_refused = |refused: &RefusedTransaction| commit_of(&refused.work, refused.number) == Some(transaction);
         let Some(RefusedTransaction { number, work }) = server.refused.take_if(|refused| is_refused(refused)) else {
-            return Err(TabletError::Refused(format!("transaction {transaction} is not refused right now")));
+            return Err(TabletError::Refused(format!("transaction {transaction} is not refused right now").into()));
         };
         let rows: FxHashSet<Row> = self.rows(&work, number).await?.into_iter().collect();
         let mut dependents = Vec::new();
@@ -32,7 +33,10 @@ impl<S: Store> PostgresTablet<S> {
             }
         }
         server.skip.insert(transaction);
-        Ok(dependents)
+        let written: FxHashSet<TableId> = rows.iter().map(|(table, _)| *table).collect();
+        let schemas = self.staging.learned().await?.into_iter().filter(|schema| written.contains(&schema.table));
+        let tables: BTreeSet<String> = schemas.map(|schema| schema.name).collect();
+        Ok(SkipEffects { tables: tables.into_iter().collect(), dependents })
     }
 
     /// The rows that a decision's transaction wrote.

@@ -5,5 +5,6 @@
 pub mod check;
 mod citus;
 pub mod given_up;
-pub mod narrow_columns;
 pub mod onward_publication;
+pub mod remedy;
+mod schema;

@@ -7,13 +7,15 @@ use crate::record::TableSchema;
 /// the publication's list or filter needs is not of it.
 const FORBIDDEN: [&str; 2] = ["55000", "42P10"];
 
-/// What is to be done where a publication of the server's forbids a statement.
-#[must_use]
-pub(crate) fn mend(failure: &Failure, quoted: &str) -> Option<String> {
-    let is_forbidden = FORBIDDEN.contains(&&*failure.code) && failure.message.contains("replica identity");
-    // The whole row would ask for still more.
-    let is_list = failure.message.to_lowercase().contains("column list");
-    (is_forbidden && !is_list).then(|| format!("ALTER TABLE {quoted} REPLICA IDENTITY FULL;"))
+/// The SQL that lets a publication of the server's allow a statement that it has forbidden.
+pub(crate) async fn remedy(sql: &mut Sql, failure: &Failure, quoted: &str) -> Result<Option<String>, Failure> {
+    if !FORBIDDEN.contains(&&*failure.code) || failure.origin.routine != "CheckCmdReplicaIdentity" {
+        return Ok(None);
+    }
+    // With a column list, the whole row would ask for still more.
+    let listed =
+        "SELECT FROM pg_catalog.pg_publication_rel WHERE prrelid = pg_catalog.to_regclass($1) AND prattrs IS NOT NULL";
+    Ok(sql.query(listed, &[&quoted]).await?.is_empty().then(|| format!("ALTER TABLE {quoted} REPLICA IDENTITY FULL;")))
 }
 
 /// Whether a publication of the server's refuses changes of a table: whether that is a fault, what it is, and the SQL against it.
@@ -41,5 +43,5 @@ pub(crate) async fn refuses(
     }
     let what = if has_key { "" } else { ", if the source deletes or updates any" };
     let text = format!("a publication here refuses changes of rows of table {quoted}{what}: {}", failure.message);
-    Ok(Some((has_key, text, mend(&failure, quoted).unwrap_or_default())))
+    Ok(Some((has_key, text, remedy(sql, &failure, quoted).await?.unwrap_or_default())))
 }

@@ -8,19 +8,24 @@
 
 use crate::coordinator::ReadPoint;
 use crate::limits::PAGE_BYTES;
-use crate::record::{Cell, HybridTime, LogPosition, Row, SourceTabletId, TableId};
-use crate::tablet::postgres::error::{ReplicaError, StatementError, is_refusal};
+use crate::problem::Kind;
+use crate::record::{Cell, HybridTime, LogPosition, Row, SourceTabletId, TableId, TableSchema, table_name};
+use crate::tablet::postgres::checks::remedy::not_empty;
+use crate::tablet::postgres::error::{ReplicaError, StatementError};
 use crate::tablet::postgres::rows::copy_form;
+use crate::tablet::postgres::rows::narrow_columns;
 use crate::tablet::postgres::sessions::all_servers::Sessions;
 use crate::tablet::postgres::sessions::session::ReplicaSession;
 use crate::tablet::postgres::sessions::take_over::{Owner, ProgressRow};
 use crate::tablet::postgres::state::PostgresTablet;
+use crate::tablet::postgres::state::table_parts::seen_tables;
 use crate::tablet::postgres::tables::find::MissingPolicy;
-use crate::tablet::postgres::tables::shape::TableShape;
+use crate::tablet::postgres::tables::shape::{TableShape, newest};
 use crate::tablet::store::Store;
 use crate::tablet::{ReadRequest, TabletError};
 use bytes::Bytes;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 impl<S: Store> PostgresTablet<S> {
     /// Carries every row that is seen here at a position to the server, and moves that there.
@@ -35,12 +40,38 @@ impl<S: Store> PostgresTablet<S> {
             session.roll_back().await?;
             return Err(ReplicaError::ProgressMoved);
         }
-        let tables: BTreeSet<TableId> = self.staging.learned().await?.iter().map(|schema| schema.table).collect();
-        for table in tables {
-            let missing = MissingPolicy { whole: true, ..self.options.missing };
+        let (missing, seen) = (MissingPolicy { whole: true, ..self.options.missing }, seen_tables(&self.staging));
+        let schemas: BTreeMap<TableId, TableSchema> =
+            self.staging.learned().await?.into_iter().map(|schema| (schema.table, schema)).collect();
+        for table in self.checked_last(session, schemas.values().map(|schema| (schema, schema.table))).await? {
             self.carry_rows(session, table, to, None, missing).await?;
+            // One without rows was not looked for.
+            let is_wanted =
+                seen.contains(&table) && schemas.get(&table).is_some_and(|schema| !schema.columns.is_empty());
+            if missing.create_tables && is_wanted && newest(&self.shapes(), table).is_none() {
+                self.find_shapes(session, &[(table, 0)], missing).await?;
+            }
         }
         session.commit(&owner, to).await
+    }
+
+    /// The items in the order in which their tables can be filled: see [`TableShape::reads_others`].
+    pub(crate) async fn checked_last<'a, T>(
+        &self,
+        session: &mut Sessions,
+        items: impl Iterator<Item = (&'a TableSchema, T)>,
+    ) -> Result<Vec<T>, ReplicaError> {
+        let query = "SELECT DISTINCT n.nspname::text, c.relname::text FROM pg_catalog.pg_constraint k
+            JOIN pg_catalog.pg_depend d ON d.classid = 'pg_catalog.pg_constraint'::regclass AND d.objid = k.oid
+                AND d.refclassid = 'pg_catalog.pg_proc'::regclass
+            JOIN pg_catalog.pg_class c ON c.oid = ANY (k.conrelid || ARRAY(
+                SELECT attrelid FROM pg_catalog.pg_attribute WHERE k.contypid <> 0 AND atttypid = k.contypid))
+            JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace";
+        let mut items: Vec<_> = items.collect();
+        let checked = session.first().query(query, &[]).await?;
+        let checked: BTreeSet<String> = checked.iter().map(|row| table_name(row.get(0), row.get(1))).collect();
+        items.sort_by_key(|(schema, _)| checked.contains(&schema.name));
+        Ok(items.into_iter().map(|(_, item)| item).collect())
     }
 
     /// Carries the rows of a table that are seen here at a position to the server, those of one stream or all.
@@ -73,7 +104,9 @@ impl<S: Store> PostgresTablet<S> {
                     }
                     let here = of_it().filter(|(seen, _)| shape.sharding.of(&seen.key.0) == shard);
                     let copied = at.copy_rows(&shape, here.map(|(_, row)| row)).await;
-                    copied.map_err(|refusal| not_shown(at.label(), &shape, refusal))?;
+                    if let Err(refusal) = copied {
+                        return Err(ReplicaError::Copy(Arc::clone(&shape), refusal.failure));
+                    }
                 }
             }
             match page.more_after {
@@ -97,12 +130,8 @@ impl ReplicaSession {
             self.run(&format!("DELETE FROM {}", shape.rows), &[]).await?;
             return Ok(());
         }
-        Err(ReplicaError::Tablet(TabletError::Refused(format!(
-            "{}: table {} holds rows already, and the initial copy brings all of them; run there:\nTRUNCATE {};",
-            self.label(),
-            shape.quoted,
-            shape.rows
-        ))))
+        let problem = not_empty(&mut self.sql, &shape.quoted, &shape.rows).await?;
+        Err(TabletError::Refused(problem.at(self.label()).of_table(&shape.schema.name)).into())
     }
 
     /// Rows that came with this very transaction are of the server's own making.
@@ -110,13 +139,14 @@ impl ReplicaSession {
         let mend = "SELECT pg_catalog.format('ALTER TABLE %s ENABLE TRIGGER %I;', tgrelid::regclass, tgname)
                     FROM pg_catalog.pg_trigger WHERE tgenabled IN ('A', 'R') AND NOT tgisinternal ORDER BY 1";
         let mend: Vec<String> = self.sql.query(mend, &[]).await?.iter().map(|row| row.get(0)).collect();
-        Ok(ReplicaError::Tablet(TabletError::Refused(format!(
-            "{}: a trigger or rule here writes to table {} when rows of another table come, and the source sends what it holds, \
-             too; let it fire for others only; run there, where it is one of these:\n{}",
-            self.label(),
-            shape.quoted,
-            mend.join("\n")
-        ))))
+        let message = format!(
+            "a trigger or rule here writes to table {} when rows of another table come, and the source sends what it holds, too",
+            shape.quoted
+        );
+        let problem = (self.label().problem(Kind::TableDefinition, message).of_table(&shape.schema.name))
+            .with_remedy("let it fire for others only; it is one of these")
+            .with_sql(mend.join("\n"));
+        Ok(TabletError::Refused(problem).into())
     }
 
     /// Brings rows of one shape by COPY.
@@ -128,29 +158,20 @@ impl ReplicaSession {
         let names: Vec<&str> = shape.columns.iter().map(|(name, _)| name.as_str()).collect();
         let statement = format!("COPY {} ({}) FROM STDIN", shape.quoted, names.join(", "));
         let refused = |failure| StatementError { failure, statement: statement.clone() };
+        let (mut text, limits) = (Vec::with_capacity(PAGE_BYTES), narrow_columns::length_limits(shape));
+        for row in rows {
+            for &(place, limit) in &limits {
+                if let Some(Cell::Text(value)) = row.cells.get(place) {
+                    narrow_columns::check_length(shape, place, limit, value).map_err(refused)?;
+                }
+            }
+            line(&row.cells, &mut text);
+        }
         let mut copy = self.sql.copy_in(&statement).await.map_err(refused)?;
-        let mut text = Vec::with_capacity(PAGE_BYTES);
-        rows.for_each(|row| line(&row.cells, &mut text));
         self.sql.send_copied(&mut copy, Bytes::from(text)).await.map_err(refused)?;
         self.sql.finish_copy(&mut copy).await.map_err(refused)?;
         Ok(())
     }
-}
-
-/// What the server says to rows of a copy. It is not a transaction's, so nobody can skip it.
-fn not_shown(label: &str, shape: &TableShape, refusal: StatementError) -> ReplicaError {
-    if !is_refusal(&refusal.failure) {
-        return refusal.into();
-    }
-    let StatementError { failure, .. } = refusal;
-    let mut what = format!("{label}: a copy of table {} cannot be shown: {}", shape.quoted, failure.message);
-    if failure.code == "23505" {
-        what.push_str(
-            "; rows of this source server are there from an earlier time, or another server has the same key: delete them \
-             there, and run untorn retry",
-        );
-    }
-    ReplicaError::Tablet(TabletError::Refused(what))
 }
 
 /// A row in COPY's text form.

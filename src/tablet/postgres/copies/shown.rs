@@ -25,7 +25,7 @@ use crate::tablet::postgres::state::{PostgresTablet, ServerState};
 use crate::tablet::postgres::tables::find::MissingPolicy;
 use crate::tablet::postgres::tables::shape::newest;
 use crate::tablet::store::Store;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 impl<S: Store> PostgresTablet<S> {
     /// Hears decisions for the copies that are on their way.
@@ -62,6 +62,14 @@ impl<S: Store> PostgresTablet<S> {
             self.forget_shapes();
         }
         hidden.extend(parts.iter().map(|part| (part.table, part.stream)));
+        let learned = if parts.len() > 1 { self.staging.learned().await? } else { Vec::new() };
+        let schemas: BTreeMap<_, _> = learned.iter().map(|schema| (schema.table, schema)).collect();
+        if let Some(known) =
+            parts.iter().map(|part| Some((*schemas.get(&part.table)?, *part))).collect::<Option<Vec<_>>>()
+            && !known.is_empty()
+        {
+            parts = self.checked_last(session, known.into_iter()).await?;
+        }
         for part in parts {
             self.show_part(session, part, &hidden).await?;
             hidden.remove(&(part.table, part.stream));

@@ -37,7 +37,9 @@ impl Array {
             }
             Some(text) => {
                 let length = i32::try_from(text.len()).map_err(|_| {
-                    RunError::Tablet(TabletError::Refused(format!("a value of {} bytes is too long", text.len())))
+                    RunError::Tablet(TabletError::Refused(
+                        format!("a value of {} bytes is too long", text.len()).into(),
+                    ))
                 })?;
                 self.bytes.put_i32(length);
                 self.bytes.put_slice(text);

@@ -361,7 +361,7 @@ impl<'a> ChangesBuilder<'a> {
         let texts = columns(key)?;
         if texts.len() != shape.key.len() {
             let what = format!("a key of {} has {} columns", shape.quoted, texts.len());
-            return Err(RunError::Tablet(TabletError::Refused(what)));
+            return Err(RunError::Tablet(TabletError::Refused(what.into())));
         }
         let mut cells = vec![CellRef::Null; shape.columns.len()];
         for (&place, text) in shape.key.iter().zip(&texts) {

@@ -104,7 +104,7 @@ impl<'a> TableEffect<'a> {
                     "a write of stream {stream} to table {table} leaves cells unchanged, and the row {:?} that they are to be \
                      taken from is gone",
                     Key(bytes::Bytes::copy_from_slice(from))
-                )))),
+                ).into()))),
             };
         }
         let effect = match base.cloned() {

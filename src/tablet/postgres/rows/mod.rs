@@ -7,3 +7,4 @@ pub mod binary;
 pub mod changes;
 pub mod coalesce;
 pub mod copy_form;
+pub mod narrow_columns;

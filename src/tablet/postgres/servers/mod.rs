@@ -105,7 +105,7 @@ impl Servers {
     /// All of them, for people.
     #[must_use]
     pub fn label(&self) -> String {
-        let labels: Vec<String> = self.targets().map(Target::label).collect();
+        let labels: Vec<String> = self.targets().map(|target| target.label().to_string()).collect();
         labels.join(" and ")
     }
 
@@ -114,7 +114,7 @@ impl Servers {
     /// # Errors
     /// It cannot be placed.
     pub fn sharding(&self, schema: &TableSchema) -> Result<Sharding, TabletError> {
-        self.placement.of(schema).map_err(|misplaced| TabletError::Refused(misplaced.to_string()))
+        self.placement.of(schema).map_err(|misplaced| TabletError::Refused(misplaced.to_string().into()))
     }
 }
 

@@ -5,6 +5,7 @@ use super::session::ReplicaSession;
 use super::take_over::{Leftovers, Owner, ProgressRow};
 use crate::coordinator::ReleaseId;
 use crate::postgres::{Failure, literal};
+use crate::problem::{Kind, Problem, Server};
 use crate::record::{LogPosition, TableSchema};
 use crate::tablet::postgres::error::{ReplicaError, StatementError};
 use crate::tablet::postgres::servers::Servers;
@@ -53,13 +54,16 @@ impl Sessions {
         let (mut all, mut shown): (Vec<ReplicaSession>, Option<ProgressRow>) = (Vec::new(), None);
         for (session, progress) in opened.into_iter().collect::<Result<Vec<_>, _>>()? {
             if let Some(first) = shown.filter(|first| *first != progress) {
-                return Err(TabletError::Refused(format!(
-                    "{}: it shows the log up to {}, and {} up to {}: one of them lost what it had committed, perhaps by being \
-                     restored; set up the replica again from a new copy",
-                    session.label(),
-                    progress.position,
-                    all[0].label(),
-                    first.position
+                return Err(TabletError::Refused(Problem::new(
+                    Kind::ReplicaLost,
+                    format!(
+                        "{}: it shows the log up to {}, and {} up to {}: one of them lost what it had committed, perhaps by being \
+                     restored",
+                        session.label(),
+                        progress.position,
+                        all[0].label(),
+                        first.position
+                    ),
                 )));
             }
             shown = Some(progress);
@@ -87,7 +91,7 @@ impl Sessions {
 
     /// The server that was spoken to last, as messages name it.
     #[must_use]
-    pub fn label(&self) -> &str {
+    pub fn label(&self) -> &Server {
         self.all[self.current].label()
     }
 

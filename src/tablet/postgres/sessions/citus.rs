@@ -68,7 +68,7 @@ pub async fn hold_commits(sql: &mut Sql) -> Result<(), Failure> {
 
 async fn check_finished(sql: &mut Sql) -> Result<(), Failure> {
     // PostgreSQL's code for what is in use: it passes.
-    sql.text(UNFINISHED).await?.map_or(Ok(()), |message| Err(Failure { code: "55006".into(), message }))
+    sql.text(UNFINISHED).await?.map_or(Ok(()), |message| Err(Failure::new("55006", message)))
 }
 
 /// Whether Citus manages a table, by its quoted name.

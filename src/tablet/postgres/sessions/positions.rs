@@ -15,7 +15,7 @@ const IS_AWAITED: &str = "SELECT NOT pg_catalog.pg_try_advisory_xact_lock(197017
 
 /// A session at each server, with its label.
 pub(crate) struct PositionSessions {
-    sessions: Vec<(String, Sql)>,
+    sessions: Vec<(crate::problem::Server, Sql)>,
     /// A query with a row if the server is this owner's (rule "fencing"), and has not lost what it had applied.
     is_owned: String,
     shown: watch::Receiver<LogPosition>,

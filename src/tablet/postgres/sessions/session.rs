@@ -5,9 +5,10 @@ use super::method_trial::{Trial, WriteMethod};
 use super::release;
 use super::take_over::{EARLY, LOCK_TIMEOUT, Leftovers, Owner, ProgressRow, number, settings, take_over, unsigned};
 use crate::postgres::{Failure, Sql, Target, literal};
+use crate::problem::Server;
 use crate::record::{LogPosition, SourceTabletId, TableId, TableSchema};
 use crate::tablet::TabletError;
-use crate::tablet::postgres::error::{ReplicaError, ServerError};
+use crate::tablet::postgres::error::{ReplicaError, tablet_error};
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 use tokio_postgres::types::ToSql;
@@ -20,7 +21,7 @@ const LOOKS_EVERY: Duration = Duration::from_secs(2);
 const EARLY_LOCK_TIMEOUT: &str = "500ms";
 pub struct ReplicaSession {
     pub(crate) sql: Sql,
-    label: String,
+    label: Server,
     role: String,
     /// What the gids of its prepared transactions begin with.
     pub(crate) gids: String,
@@ -57,13 +58,15 @@ impl ReplicaSession {
     ) -> Result<(Self, ProgressRow), TabletError> {
         let label = target.label();
         let gids = release::gid_prefix(&owner.log_id, target.name());
-        let lost = |failure: Failure| ServerError::of(&failure).at(&label, target.user());
+        let lost = |failure: Failure| tablet_error(&failure, &label, target.user());
         let mut sql = target.sql().await.map_err(lost)?;
         let taken = take_over(&mut sql, owner, &label, leftovers.map(|left| (left, &gids[..]))).await;
         let progress = taken.map_err(|error| match error {
             ReplicaError::Tablet(error) => error,
             ReplicaError::Server(refusal) => lost(refusal.failure),
-            ReplicaError::ProgressMoved => TabletError::Indeterminate(format!("{label}: another owner was quicker")),
+            ReplicaError::ProgressMoved | ReplicaError::Copy(..) => {
+                TabletError::Indeterminate(format!("{label}: another owner was quicker").into())
+            }
         })?;
         let synchronous = if durable { "on" } else { "off" };
         let settings = format!("SET synchronous_commit = {synchronous}");
@@ -127,7 +130,7 @@ impl ReplicaSession {
 
     /// The server as messages name it.
     #[must_use]
-    pub fn label(&self) -> &str {
+    pub fn label(&self) -> &Server {
         &self.label
     }
 

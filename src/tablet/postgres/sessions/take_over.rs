@@ -8,6 +8,7 @@ use super::release;
 use super::release::PreparedOutcome;
 use crate::coordinator::ReleaseId;
 use crate::postgres::{Failure, Sql, literal};
+use crate::problem::{Kind, Problem, Server};
 use crate::record::{Epoch, LogPosition, ReplicaTabletId};
 use crate::tablet::TabletError;
 use crate::tablet::postgres::error::ReplicaError;
@@ -45,6 +46,10 @@ CREATE TABLE IF NOT EXISTS untorn.relations (
     name text NOT NULL,
     relation oid NOT NULL,
     made text NOT NULL
+);
+CREATE TABLE IF NOT EXISTS untorn.column_types (
+    name text PRIMARY KEY,
+    types text NOT NULL
 );
 CREATE UNLOGGED TABLE IF NOT EXISTS untorn.unlogged (
     table_id bigint PRIMARY KEY
@@ -99,27 +104,27 @@ pub struct Leftovers {
 pub(crate) async fn take_over(
     sql: &mut Sql,
     owner: &Owner,
-    label: &str,
+    label: &Server,
     leftovers: Option<(Leftovers, &str)>,
 ) -> Result<ProgressRow, ReplicaError> {
     sql.text(&settings(LOCK_TIMEOUT, true)).await?;
     create_tables(sql).await?;
     let Some(row) = progress_row(sql, owner).await? else {
         let empty = format!("{label}: untorn.progress is empty although a row was just put there");
-        return Err(TabletError::Refused(empty).into());
+        return Err(TabletError::Refused(empty.into()).into());
     };
     check_owner(sql, owner, label, &row).await?;
     if let (Some(backend), Some(started)) = (row.get::<_, Option<i32>>(4), row.get(5))
         && !end_backend(sql, backend, started).await?
     {
         let stays = format!("{label}: the session of the owner before this one, process {backend}, does not end");
-        return Err(TabletError::Indeterminate(stays).into());
+        return Err(TabletError::Indeterminate(stays.into()).into());
     }
     sql.query(END_EARLY, &[&EARLY]).await?;
     if let Some((leftovers, gids)) = leftovers {
         end_prepared(sql, leftovers, gids, owner.epoch).await?;
         if sql.text("SHOW max_prepared_transactions").await?.as_deref() == Some("0") {
-            return Err(TabletError::Refused(format!("{label}: {NO_PREPARED}")).into());
+            return Err(TabletError::Refused(no_prepared_transactions(label)).into());
         }
     }
     let taken = "UPDATE untorn.progress SET epoch = $1, backend = pg_catalog.pg_backend_pid(), backend_start =
@@ -129,9 +134,9 @@ pub(crate) async fn take_over(
     let row = taken.first().ok_or(ReplicaError::ProgressMoved)?;
     match create_wait_for(sql).await {
         // Replication does without it.
-        Err(Failure { code, message }) if !code.is_empty() => {
+        Err(Failure { code, message, .. }) if !code.is_empty() => {
             tracing::warn!(
-                server = label,
+                server = %label,
                 cause = message,
                 "untorn.wait_for cannot be created; fix the cause, and restart untorn"
             );
@@ -151,6 +156,7 @@ async fn create_tables(sql: &mut Sql) -> Result<(), Failure> {
                          OR pg_catalog.to_regclass('untorn.writers') IS NULL
                          OR pg_catalog.to_regclass('untorn.sharded') IS NULL
                          OR pg_catalog.to_regclass('untorn.relations') IS NULL
+                         OR pg_catalog.to_regclass('untorn.column_types') IS NULL
                          OR pg_catalog.to_regclass('untorn.unlogged') IS NULL
                          OR pg_catalog.to_regclass('untorn.skipped') IS NULL";
     if sql.text(no_tables).await?.as_deref() == Some("t") {
@@ -178,21 +184,23 @@ async fn progress_row(sql: &mut Sql, owner: &Owner) -> Result<Option<Row>, Failu
 }
 
 /// Refuses a server that belongs to another log or to a newer owner.
-async fn check_owner(sql: &mut Sql, owner: &Owner, label: &str, row: &Row) -> Result<(), ReplicaError> {
+async fn check_owner(sql: &mut Sql, owner: &Owner, label: &Server, row: &Row) -> Result<(), ReplicaError> {
     let (log_id, tablet, epoch, format): (String, i64, i64, i32) = (row.get(0), row.get(1), row.get(2), row.get(3));
     if format > FORMAT {
         let newer =
             format!("{label}: untorn.progress has format {format}, this untorn reads {FORMAT}; run the newer one");
-        return Err(TabletError::Refused(newer).into());
+        return Err(TabletError::Refused(newer.into()).into());
     }
     if log_id != owner.log_id || tablet != i64::from(owner.tablet.0) {
         let left = sql.text(LEFT_PREPARED).await?.unwrap_or_default();
-        let other = format!(
-            "{label}: the database belongs to another untorn: it is bound to log {log_id} as r{tablet}, this one's log is \
-             {} and its tablet {}. Start that one with its data folder; or, to begin again with a new copy, stop it, empty \
-             the replicated tables and run there:\n{left}DROP SCHEMA untorn CASCADE;",
+        let message = format!(
+            "the database belongs to another untorn: it is bound to log {log_id} as r{tablet}, this one's log is {} and its \
+             tablet {}",
             owner.log_id, owner.tablet
         );
+        let other = (label.problem(Kind::ReplicaForeign, message))
+            .with_remedy("start that one with its data folder; or stop it, and begin again with a new copy, which empties the replicated tables")
+            .with_sql(format!("{left}{RESET}"));
         return Err(TabletError::Refused(other).into());
     }
     if unsigned(epoch) > owner.epoch.0 {
@@ -202,8 +210,21 @@ async fn check_owner(sql: &mut Sql, owner: &Owner, label: &str, row: &Row) -> Re
 }
 
 /// What is the matter with a server that cannot prepare transactions.
-pub(crate) const NO_PREPARED: &str = "the replica has several servers, and max_prepared_transactions is 0 at this one; run \
-     there, and restart it:\nALTER SYSTEM SET max_prepared_transactions = 10;";
+pub(crate) fn no_prepared_transactions(server: &Server) -> Problem {
+    (server.problem(Kind::Other, "the replica has several servers, and max_prepared_transactions is 0 at this one"))
+        .with_remedy("change it, and restart the server")
+        .with_sql("ALTER SYSTEM SET max_prepared_transactions = 10;")
+}
+
+/// Empties the replicated tables and unbinds the database from its log. The schema stays, with its owner and privileges.
+/// `TRUNCATE` would be refused where another table has a foreign key to one of them.
+pub(crate) const RESET: &str = "BEGIN;
+SET LOCAL session_replication_role = replica;
+DO $$ DECLARE t text; BEGIN FOR t IN SELECT CASE relkind WHEN 'r' THEN 'ONLY ' ELSE '' END || oid::regclass FROM pg_class \
+WHERE oid IN (SELECT to_regclass(name) FROM untorn.relations) LOOP EXECUTE 'DELETE FROM ' || t; END LOOP; END $$;
+DELETE FROM untorn.progress; DELETE FROM untorn.writers; DELETE FROM untorn.relations;
+DELETE FROM untorn.sharded; DELETE FROM untorn.unlogged; DELETE FROM untorn.skipped;
+COMMIT;";
 
 /// The SQL that ends what any untorn left prepared in this database. Until then that keeps its locks, and nobody can empty the
 /// tables.

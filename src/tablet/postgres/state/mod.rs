@@ -9,12 +9,14 @@ pub mod table_parts;
 
 use crate::coordinator::Decided;
 use crate::limits::APPLY_BATCH_DECISIONS;
+use crate::problem::Kind;
 use crate::record::{Epoch, LogPosition, SourceTabletId, TransactionId};
 use crate::tablet::engine::Engine;
-use crate::tablet::postgres::error::ServerError;
+use crate::tablet::postgres::error::tablet_error;
 use crate::tablet::postgres::servers::Servers;
 use crate::tablet::postgres::sessions::all_servers::Sessions;
 use crate::tablet::postgres::sessions::take_over::{Owner, ProgressRow};
+use crate::tablet::postgres::tables::catalog_watch::CatalogWatch;
 use crate::tablet::postgres::tables::find::MissingPolicy;
 use crate::tablet::postgres::tables::shape::ShapeCache;
 use crate::tablet::store::Store;
@@ -61,6 +63,9 @@ pub struct PostgresTablet<S: Store> {
     pub(super) names: Mutex<StreamNames>,
     pub(super) options: ReplicaOptions,
     shapes: Mutex<ShapeCache>,
+    pub(super) catalogs: tokio::sync::Mutex<Vec<CatalogWatch>>,
+    /// The statements that create the sources' types, by the names that the log has for them.
+    pub(super) create_types: Mutex<BTreeMap<String, String>>,
     pub(super) incomplete: IncompleteTables,
     pub(super) server: tokio::sync::Mutex<ServerState>,
     pub(super) large_transactions: LargeTransactions,
@@ -148,6 +153,8 @@ impl<S: Store> PostgresTablet<S> {
         let synchronous_commit = options.synchronous_commit || servers.targets().count() > 1;
         Self {
             staging,
+            catalogs: servers.targets().cloned().map(CatalogWatch::new).collect::<Vec<_>>().into(),
+            create_types: Mutex::default(),
             servers,
             releases: Mutex::default(),
             names: Mutex::default(),
@@ -189,22 +196,20 @@ impl<S: Store> PostgresTablet<S> {
         self.forget_shapes();
         if progress.position < server.progress.position {
             let lost = format!(
-                "{}: it has applied the log up to {} only, but had up to {}: it lost what it had committed",
-                session.label(),
-                progress.position,
-                server.progress.position
+                "it has applied the log up to {} only, but had up to {}: it lost what it had committed",
+                progress.position, server.progress.position
             );
             if self.options.synchronous_commit {
-                return Err(TabletError::Refused(lost));
+                return Err(TabletError::Refused(session.label().problem(Kind::ReplicaLost, lost)));
             }
             // Until it is announced to again, nothing counts as heard: all of that is told once more then.
             *server = ServerState::default();
-            return Err(TabletError::Indeterminate(lost));
+            return Err(TabletError::Indeterminate(session.label().problem(Kind::ReplicaUnavailable, lost)));
         }
         server.progress = progress;
         if progress.started {
             let asked = self.incomplete.find_emptied(&self.staging, &mut session).await?;
-            asked.map_err(|failure| ServerError::of(&failure).at(session.label(), session.role()))?;
+            asked.map_err(|failure| tablet_error(&failure, session.label(), session.role()))?;
         }
         Ok(session)
     }

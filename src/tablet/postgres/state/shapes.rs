@@ -6,7 +6,7 @@ use crate::record::{TableId, TableSchema};
 use crate::tablet::TabletError;
 use crate::tablet::postgres::error::ReplicaError;
 use crate::tablet::postgres::sessions::all_servers::Sessions;
-use crate::tablet::postgres::tables::find::MissingPolicy;
+use crate::tablet::postgres::tables::find::{Lineage, MissingPolicy};
 use crate::tablet::postgres::tables::shape::{ShapeCache, TableShape, newest};
 use crate::tablet::store::Store;
 use std::sync::Arc;
@@ -35,6 +35,7 @@ impl<S: Store> PostgresTablet<S> {
         missing: MissingPolicy,
     ) -> Result<(), ReplicaError> {
         let learned = self.staging.learned().await?;
+        let create_types = self.create_types.lock().clone();
         for &(table, version) in tables {
             let wanted = |schema: &&TableSchema| schema.table == table && (version == 0 || schema.version == version);
             let Some(schema) = learned.iter().filter(wanted).max_by_key(|schema| schema.version) else {
@@ -42,13 +43,11 @@ impl<S: Store> PostgresTablet<S> {
                 return Err(TabletError::Poisoned(what).into());
             };
             let versions = learned.iter().filter(|other| other.table == table);
-            let has = |version: &TableSchema, name: &str| version.columns.iter().any(|column| column.name == name);
-            let names = schema.columns.iter().map(|column| &*column.name);
-            let always: Vec<&str> = names.filter(|name| versions.clone().all(|version| has(version, name))).collect();
-            let mut found = session.find_shape(schema, version, missing, &always).await?;
+            let mut found =
+                session.find_shape(schema, version, missing, &Lineage::of(schema, &learned, &create_types)).await?;
             let seen = seen_tables(&self.staging);
             let others = learned.iter().filter(|other| seen.contains(&other.table));
-            found.check_apart(others).map_err(TabletError::Refused)?;
+            found.check_apart(others).map_err(|problem| TabletError::Refused(problem.at(session.label())))?;
             found.compare_with(versions);
             found.awaited = self.incomplete.awaits_rows(table);
             self.learn_shape(found);

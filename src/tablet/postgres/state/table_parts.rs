@@ -43,7 +43,7 @@ pub(crate) fn parts_shown(work: &[Decided]) -> Vec<PartSwitch> {
 }
 
 /// The tables that are seen, or will be; not those that were once.
-pub(super) fn seen_tables<S: Store>(staging: &Engine<S>) -> BTreeSet<TableId> {
+pub(crate) fn seen_tables<S: Store>(staging: &Engine<S>) -> BTreeSet<TableId> {
     let last: BTreeMap<_, _> =
         staging.switches().into_iter().map(|(table, stream, switch)| ((table, stream), switch.base)).collect();
     last.into_iter().filter(|(_, base)| base.is_some()).map(|((table, _), _)| table).collect()

@@ -4,11 +4,11 @@ use super::sql::{delete, insert, parameters, select, update};
 use crate::postgres::Failure;
 use crate::postgres::raw::{RawText, given};
 use crate::record::SourceTabletId;
-use crate::tablet::postgres::error::{NO_ROW, StatementError};
+use crate::tablet::postgres::error::{NO_ROW, SHARED_TRUNCATE, StatementError};
 use crate::tablet::postgres::rows::changes::{Changes, ColumnarRows, MovedRow, TableChanges};
+use crate::tablet::postgres::rows::narrow_columns::check_lengths;
 use crate::tablet::postgres::sessions::all_servers::Sessions;
 use crate::tablet::postgres::sessions::session::ReplicaSession;
-use crate::tablet::postgres::tables::names::copied_again;
 use crate::tablet::postgres::tables::shape::TableShape;
 use futures::future::join_all;
 use std::collections::BTreeSet;
@@ -61,9 +61,10 @@ impl ReplicaSession {
     /// Carries what is done to these tables to the server, within the transaction that is open.
     pub(crate) async fn change_tables(
         &mut self,
-        tables: Vec<TableChanges>,
+        mut tables: Vec<TableChanges>,
         puts: PutMode,
     ) -> Result<(), StatementError> {
+        tables.sort_by_key(|table| table.shape.reads_others);
         for table in tables {
             self.change_table(table, puts).await?;
         }
@@ -90,6 +91,8 @@ impl ReplicaSession {
         for moved in moved.chunk_by(|one, next| one.shape.schema.version == next.shape.schema.version) {
             rows.extend(moved.first().and_then(|first| ColumnarRows::of_moved(&first.shape, moved)));
         }
+        let fits = rows.iter().chain(&patches).try_for_each(check_lengths);
+        fits.map_err(|failure| StatementError { failure, statement: "INSERT".into() })?;
         if truncated {
             // A TRUNCATE would empty it for those, too, who began to read before and see all else as it was; and the server
             // refuses one of a table that another's foreign key names.
@@ -161,16 +164,14 @@ impl ReplicaSession {
             }
         }
         if truncated && self.writers_of(table) > 1 {
-            return Err(StatementError {
-                failure: Failure {
-                    code: "0A000".into(),
-                    message:
-                        "several source servers write to this table, and one of them emptied it. The replica cannot \
-                              tell which rows came from that server; delete them by hand, and skip the transaction"
-                            .into(),
-                },
-                statement: format!("DELETE FROM {}", shape.rows),
-            });
+            let message = format!(
+                "several source servers write to table {}, and one of them emptied it. The replica cannot tell which rows came \
+                 from that server",
+                shape.quoted
+            );
+            let mut failure = Failure::new(SHARED_TRUNCATE, message);
+            failure.origin.table.clone_from(&shape.schema.name);
+            return Err(StatementError { failure, statement: String::new() });
         }
         Ok(())
     }
@@ -243,20 +244,16 @@ impl ReplicaSession {
 
 /// A transaction that is written early is to hold every key that it writes locked, where other streams write to the table, too.
 fn not_locked(statement: String) -> StatementError {
-    let message = "a key that is written early cannot be locked".into();
-    StatementError { failure: Failure { code: NO_ROW.into(), message }, statement }
+    let message = "a key that is written early cannot be locked";
+    StatementError { failure: Failure::new(NO_ROW, message), statement }
 }
 
 /// A row that an update leaves cells unchanged in is not there: PostgreSQL's code for "no data".
 fn no_row(shape: &TableShape, key: &str) -> Failure {
-    Failure {
-        code: NO_ROW.into(),
-        message: format!(
-            "the row ({key}) of {} is not there, and its unchanged cells were not sent: put it back, or skip the transaction and {}",
-            shape.quoted,
-            copied_again(&shape.schema)
-        ),
-    }
+    Failure::new(
+        NO_ROW,
+        format!("the row ({key}) of {} is not there, and its unchanged cells were not sent", shape.quoted),
+    )
 }
 
 /// A key's columns, for people.

@@ -52,7 +52,7 @@ impl ReplicaSession {
             "a row of {}, which has no primary key, was updated or deleted at its source, and no row here has its old values{trigger}",
             rows.shape.quoted
         );
-        Err(StatementError { failure: Failure { code: NO_ROW.into(), message }, statement })
+        Err(StatementError { failure: Failure::new(NO_ROW, message), statement })
     }
 
     /// A row is removed by its place in its file, and at another node of Citus another row has that place.
@@ -66,7 +66,7 @@ impl ReplicaSession {
              SELECT undistribute_table({});",
             literal(table)
         );
-        Err(Failure { code: "0A000".into(), message })
+        Err(Failure::new("0A000", message))
     }
 
     /// Removes by these columns; answers of each row whether none was found for it.

@@ -21,6 +21,8 @@ pub(crate) struct CatalogColumn {
     pub(crate) identity: bool,
     /// It refuses rows that bring nothing for it.
     pub(crate) demanded: bool,
+    /// It is part of the primary key.
+    pub(crate) is_primary: bool,
     /// The cast under which it is compared: a domain's to the type below.
     pub(crate) compared_as: String,
 }
@@ -49,6 +51,16 @@ pub(crate) struct CatalogTable {
     pub(crate) part_of: Vec<String>,
     /// See [`super::shape::TableShape::at_citus`].
     pub(crate) at_citus: bool,
+    /// See [`super::shape::TableShape::reads_others`].
+    pub(crate) reads_others: bool,
+    /// untorn has created it.
+    pub(crate) is_created: bool,
+    /// The role may alter it.
+    pub(crate) is_owned: bool,
+    /// The name of that constraint.
+    pub(crate) primary_key: Option<String>,
+    /// The names of CHECK constraints that the rows which were there before them need not satisfy.
+    pub(crate) not_valid: Vec<String>,
 }
 
 const COLUMNS: &str = "
@@ -74,7 +86,8 @@ const COLUMNS: &str = "
                WHERE d.typtype = 'd')
             SELECT '::' || pg_catalog.quote_ident(m.nspname) || '.' || pg_catalog.quote_ident(b.typname)
             FROM based JOIN pg_catalog.pg_type b ON b.oid = base JOIN pg_catalog.pg_namespace m ON m.oid = b.typnamespace
-            WHERE b.typtype <> 'd' AND t.typtype = 'd')
+            WHERE b.typtype <> 'd' AND t.typtype = 'd'),
+           EXISTS (SELECT FROM pg_catalog.pg_index WHERE indrelid = a.attrelid AND indisprimary AND a.attnum = ANY (indkey::int2[]))
     FROM pg_catalog.pg_attribute a
     JOIN pg_catalog.pg_type t ON t.oid = a.atttypid
     JOIN pg_catalog.pg_namespace n ON n.oid = t.typnamespace
@@ -86,15 +99,23 @@ const ACTS: &str = "
     SELECT c.relkind::text,
            EXISTS (SELECT FROM pg_catalog.pg_class u WHERE u.relpersistence = 'u' AND u.relkind = 'r' AND (u.oid = c.oid
                    OR c.relkind = 'p' AND u.oid IN (SELECT relid FROM pg_catalog.pg_partition_tree(c.oid)))),
-           t.fires OR r.fires IS NOT NULL, t.leaves_out OR coalesce(r.fires, false),
+           t.fires OR r.fires IS NOT NULL OR coalesce(k.is_mutable, false), t.leaves_out OR coalesce(r.fires, false),
            ARRAY(SELECT a.attname::text FROM pg_catalog.pg_partitioned_table p
                  JOIN pg_catalog.pg_attribute a ON a.attrelid = p.partrelid AND a.attnum = ANY (p.partattrs::int2[])
                  WHERE p.partrelid = c.oid),
            (SELECT pg_catalog.string_agg(pg_catalog.format('ALTER TABLE %s ENABLE TRIGGER %I;', $1::text, g.tgname), E'\n')
             FROM pg_catalog.pg_trigger g JOIN pg_catalog.pg_constraint f ON f.oid = g.tgconstraint AND f.contype = 'f'
             WHERE g.tgrelid = c.oid AND g.tgisinternal AND g.tgenabled IN ('A', 'R')),
-           EXISTS (SELECT FROM pg_catalog.pg_extension WHERE extname = 'citus')
+           EXISTS (SELECT FROM pg_catalog.pg_extension WHERE extname = 'citus'),
+           k.is_mutable IS NOT NULL, pg_catalog.obj_description(c.oid, 'pg_class'), pg_catalog.pg_has_role(c.relowner, 'USAGE'),
+           (SELECT conname::text FROM pg_catalog.pg_constraint WHERE conrelid = c.oid AND contype = 'p'),
+           ARRAY(SELECT conname::text FROM pg_catalog.pg_constraint WHERE conrelid = c.oid AND contype = 'c' AND NOT convalidated)
     FROM pg_catalog.pg_class c,
+         LATERAL (SELECT pg_catalog.bool_or(f.provolatile <> 'i') AS is_mutable FROM pg_catalog.pg_constraint k
+                  JOIN pg_catalog.pg_depend d ON d.classid = 'pg_catalog.pg_constraint'::regclass AND d.objid = k.oid
+                  JOIN pg_catalog.pg_proc f ON d.refclassid = 'pg_catalog.pg_proc'::regclass AND f.oid = d.refobjid
+                  WHERE k.conrelid = c.oid
+                     OR k.contypid = ANY (ARRAY(SELECT atttypid FROM pg_catalog.pg_attribute WHERE attrelid = c.oid AND atttypid <> 0))) AS k,
          LATERAL (SELECT pg_catalog.count(*) > 0 AS fires, coalesce(pg_catalog.bool_or(tgtype & 3 = 3), false) AS leaves_out
                   FROM pg_catalog.pg_trigger
                   WHERE (tgrelid = c.oid OR c.relkind = 'p' AND tgrelid IN (SELECT relid FROM pg_catalog.pg_partition_tree(c.oid)))
@@ -147,6 +168,7 @@ pub(crate) async fn catalogued(sql: &mut Sql, quoted: &str) -> Result<Option<Cat
         own: row.get(6),
         identity: row.get(7),
         demanded: row.get(8),
+        is_primary: row.get(10),
         compared_as: row.get::<_, Option<String>>(9).unwrap_or_default(),
     };
     let columns = sql.query(COLUMNS, &[&quoted]).await?.iter().map(|row| (row.get(0), found(row))).collect();
@@ -175,6 +197,11 @@ pub(crate) async fn catalogued(sql: &mut Sql, quoted: &str) -> Result<Option<Cat
         leaves_out,
         part_of,
         at_citus: is.get(6),
+        reads_others: is.get(7),
+        is_created: is.get::<_, Option<&str>>(8) == Some(super::create::CREATED),
+        is_owned: is.get(9),
+        primary_key: is.get(10),
+        not_valid: is.get(11),
     }))
 }
 

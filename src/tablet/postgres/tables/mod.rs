@@ -3,7 +3,9 @@
 //! [`catalogue`] reads the server's catalog. [`partitions`], [`renamed`] and [`types`] know what may differ from the source.
 
 pub mod at_all_servers;
+pub mod catalog_watch;
 pub mod catalogue;
+pub mod create;
 pub mod find;
 pub mod names;
 pub mod partitions;

@@ -1,7 +1,7 @@
 //! What SQL calls a table and a type.
 
 use crate::postgres::quote;
-use crate::record::{TableSchema, split_table_name};
+use crate::record::split_table_name;
 use std::borrow::Cow;
 
 /// `schema.table` in its two parts.
@@ -24,10 +24,4 @@ pub(crate) fn rows_of(quoted: &str, partitioned: bool) -> String {
 /// A type as SQL takes it. Quoted, a type without a length has none: `"bpchar"` is not `char(1)`.
 pub(crate) fn type_in_sql(name: &str) -> String {
     quote(name)
-}
-
-/// What brings back what somebody took away at the server.
-pub(crate) fn copied_again(schema: &TableSchema) -> String {
-    let name = &schema.name;
-    format!("have it copied again, because the source sends only what changes: untorn recopy --table {name}")
 }

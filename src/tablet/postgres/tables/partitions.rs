@@ -2,6 +2,7 @@
 
 use super::names::parts;
 use crate::postgres::{Failure, Sql, quote};
+use crate::problem::{Kind, Problem};
 use crate::record::TableSchema;
 
 /// A partitioned table of the server's with the columns of one that is missing. The source does not say what is a partition: made as a
@@ -20,33 +21,24 @@ pub(crate) async fn alike(sql: &mut Sql, schema: &TableSchema) -> Result<Option<
 
 /// What is said of a missing table that may be a partition of that one.
 pub(crate) fn maybe(quoted: &str, whole: &str) -> String {
-    or_partition(whole, &format!("create it as one (CREATE TABLE {quoted} PARTITION OF {whole} FOR VALUES …)"))
-}
-
-/// As [`maybe`], of a table that is created all the same.
-pub(crate) fn attached(quoted: &str, whole: &str) -> String {
-    or_partition(whole, &format!("attach it (ALTER TABLE {whole} ATTACH PARTITION {quoted} FOR VALUES …)"))
-}
-
-fn or_partition(whole: &str, then: &str) -> String {
     format!(
-        "{whole}, which is partitioned here, has the same columns: where the table is a partition at the source, {then}, with the \
-         bounds that it has there"
+        "{whole}, which is partitioned here, has the same columns: where the table is a partition at the source, create it as one \
+         (CREATE TABLE {quoted} PARTITION OF {whole} FOR VALUES …), with the bounds that it has there"
     )
 }
 
 /// What is said of a table whose partitions go by a column that is not of the source's key: no index over that can be unique.
-pub(crate) fn otherwise(schema: &TableSchema, quoted: &str, by: &str) -> String {
+pub(crate) fn otherwise(schema: &TableSchema, quoted: &str, by: &str) -> Problem {
     let (by, key) = (quote(by), schema.columns.iter().filter(|column| column.key));
     let key: Vec<String> = key.map(|column| quote(&column.name)).chain([by.clone()]).collect();
     let (index, key) = (quote(&format!("{}_parted", parts(&schema.name).1)), key.join(", "));
-    format!(
-        "table {quoted} is partitioned by {by} here, which is not of the source's key, so nothing can tell its rows apart. \
-         Partition it by its key, or give both tables a key with {by}; run here:\n\
-         CREATE UNIQUE INDEX ON {quoted} ({key});\n\
-         and at the source:\n\
-         ALTER TABLE {quoted} ALTER COLUMN {by} SET NOT NULL;\n\
-         CREATE UNIQUE INDEX {index} ON {quoted} ({key});\n\
+    let message = format!(
+        "table {quoted} is partitioned by {by} here, which is not of the source's key, so nothing can tell its rows apart"
+    );
+    // Its steps are at two servers, and change the source's table: nothing to run unseen.
+    Problem::new(Kind::TableDefinition, message).with_remedy(format!(
+        "partition it by its key, or give both tables a key with {by}; run here: CREATE UNIQUE INDEX ON {quoted} ({key}); and at \
+         the source: ALTER TABLE {quoted} ALTER COLUMN {by} SET NOT NULL; CREATE UNIQUE INDEX {index} ON {quoted} ({key}); \
          ALTER TABLE {quoted} REPLICA IDENTITY USING INDEX {index};"
-    )
+    ))
 }

@@ -1,6 +1,7 @@
 //! The server's tables, as statements need them: which columns they have, of which types, and what tells their rows apart.
 
 use super::names::quoted;
+use crate::problem::{Kind, Problem};
 use crate::record::{TableId, TableSchema};
 use crate::tablet::postgres::servers::sharding::Sharding;
 use std::collections::BTreeMap;
@@ -34,10 +35,12 @@ pub struct TableShape {
     /// The server keeps other columns unique as well, or a partition may.
     pub other_unique: bool,
     pub parted: bool,
-    /// Triggers or rules of the server's count what is done to it: each change of the source is carried out by itself.
+    /// Triggers, rules or CHECK functions of the server's depend on the order of changes: each change of the source is carried out by itself.
     pub acts: bool,
     /// They may leave rows out.
     pub leaves_out: bool,
+    /// A CHECK constraint calls a function, which may read other tables: its rows are written after theirs.
+    pub reads_others: bool,
     /// A copy is on its way, and brings the rows that are missing.
     pub awaited: bool,
     /// A crash of the server empties it.
@@ -55,13 +58,12 @@ impl TableShape {
     ///
     /// # Errors
     /// Which table it is a partition of, and the SQL that detaches it.
-    pub fn check_apart<'a>(&self, mut replicated: impl Iterator<Item = &'a TableSchema>) -> Result<(), String> {
+    pub fn check_apart<'a>(&self, mut replicated: impl Iterator<Item = &'a TableSchema>) -> Result<(), Problem> {
         let Some(whole) = replicated.find(|table| self.part_of.contains(&table.name)) else { return Ok(()) };
         let (part, whole) = (&self.quoted, quoted(&whole.name));
-        Err(format!(
-            "table {part} is a partition of {whole} here, and a table of its own at the source; run there:\n\
-             ALTER TABLE {whole} DETACH PARTITION {part};"
-        ))
+        let message = format!("table {part} is a partition of {whole} here, and a table of its own at the source");
+        Err(Problem::new(Kind::TableDefinition, message)
+            .with_sql(format!("ALTER TABLE {whole} DETACH PARTITION {part};")))
     }
 
     /// Whether a row that is not there need not be.

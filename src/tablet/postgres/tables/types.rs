@@ -2,7 +2,7 @@
 //! has its rows refused, so it is named with the SQL that adds it.
 
 use crate::postgres::{Failure, Sql, Target};
-use crate::tablet::postgres::error::ServerError;
+use crate::tablet::postgres::error::tablet_error;
 use crate::tablet::postgres::sessions::session::ReplicaSession;
 use std::collections::BTreeMap;
 
@@ -50,7 +50,7 @@ pub(crate) async fn made(sql: &mut Sql) -> Result<Types, Failure> {
 /// # Errors
 /// Why it cannot be asked, for people.
 pub async fn types(target: &Target) -> Result<Types, String> {
-    let failed = |failure: Failure| ServerError::of(&failure).at(&target.label(), target.user()).to_string();
+    let failed = |failure: Failure| tablet_error(&failure, &target.label(), target.user()).to_string();
     let mut sql = target.sql().await.map_err(failed)?;
     made(&mut sql).await.map_err(failed)
 }
@@ -81,7 +81,7 @@ impl ReplicaSession {
                      WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_enum e WHERE e.enumtypid = t.oid AND e.enumlabel = v.text)
                      ORDER BY 1";
         let found = self.query(lacks, &[&types, &texts]).await?;
-        Ok(found.iter().map(|row| row.get::<_, String>(0)).collect::<Vec<_>>().join(" "))
+        Ok(found.iter().map(|row| row.get::<_, String>(0)).collect::<Vec<_>>().join("\n"))
     }
 }
 

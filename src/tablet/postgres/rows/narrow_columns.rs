@@ -1,8 +1,10 @@
 //! Columns that are too narrow at the server for what the source holds: it says that a value is too long or out of range, and not
 //! of which column.
 
+use crate::postgres::Failure;
 use crate::tablet::postgres::rows::array::Array;
 use crate::tablet::postgres::rows::changes::{Changes, ColumnarRows};
+use crate::tablet::postgres::tables::shape::TableShape;
 
 /// What the server says to a text that is too long, and to a number that is out of range.
 pub(crate) const TOO_NARROW: [&str; 2] = ["22001", "22003"];
@@ -14,7 +16,32 @@ pub(crate) fn widened(changes: &Changes) -> String {
     let mut sql: Vec<String> = rows.flat_map(of_rows).collect();
     sql.sort_unstable();
     sql.dedup();
-    sql.join(" ")
+    sql.join("\n")
+}
+
+/// The places of a table's `varchar(n)` columns, each with its n.
+pub(crate) fn length_limits(shape: &TableShape) -> Vec<(usize, usize)> {
+    let limit = |exact: &str| exact.strip_prefix("character varying(")?.strip_suffix(')')?.parse().ok();
+    shape.exact.iter().enumerate().filter_map(|(place, exact)| Some((place, limit(exact)?))).collect()
+}
+
+/// Refuses a text that is too long and ends with a space: the server would cut it without an error.
+pub(crate) fn check_length(shape: &TableShape, place: usize, limit: usize, text: &[u8]) -> Result<(), Failure> {
+    if text.len() <= limit || !text.ends_with(b" ") || String::from_utf8_lossy(text).chars().count() <= limit {
+        return Ok(());
+    }
+    Err(Failure::new(
+        "22001",
+        format!("value too long for column {} of type {}", shape.columns[place].0, shape.exact[place]),
+    ))
+}
+
+pub(crate) fn check_lengths(rows: &ColumnarRows) -> Result<(), Failure> {
+    for (place, limit) in length_limits(&rows.shape) {
+        let Some((_, texts)) = rows.places().zip(&rows.texts).find(|(given, _)| *given == place) else { continue };
+        texts.cells().flatten().try_for_each(|text| check_length(&rows.shape, place, limit, text))?;
+    }
+    Ok(())
 }
 
 fn of_rows(rows: &ColumnarRows) -> impl Iterator<Item = String> {

@@ -1,0 +1,59 @@
+//! Problems whose remedies depend on the whole installation, and those that the log keeps.
+
+use crate::coordinator::PartialTransactions;
+use crate::problem::{Details, Kind, Problem, command, shell_word};
+
+/// What a new copy takes here.
+pub(super) struct Installation<'a> {
+    pub(super) data_dir: &'a str,
+    /// For each server of a PostgreSQL replica, the SQL that empties it.
+    pub(super) reset_sql: Vec<(String, String)>,
+}
+
+impl Installation<'_> {
+    /// Adds the way to a new copy, if that is what the problem of this stream needs.
+    pub(super) fn complete(&self, problem: Problem, stream: &str) -> Problem {
+        let is_replica_lost = problem.kind == Kind::ReplicaLost;
+        if !problem.kind.needs_new_slot() && !is_replica_lost {
+            return problem;
+        }
+        let otherwise = problem.remedy.as_ref().map(|remedy| format!("{remedy}; otherwise ")).unwrap_or_default();
+        if self.reset_sql.is_empty() && !is_replica_lost {
+            let remedy = format!("{otherwise}copy this source server again");
+            return problem.with_remedy(remedy).with_command(command("recopy --server", stream));
+        }
+        let loss = match self.reset_sql.len() {
+            0 => "local tables are lost by that; empty the tablet servers' folders, too",
+            1 => "that empties the replica's tables, and keeps the schema untorn",
+            _ => "that empties the replica's tables, and keeps the schema untorn; the SQL is for every replica server",
+        };
+        let remedy = format!("{otherwise}start over with a new copy ({loss}; remove a log that is not in data_dir)");
+        let empty =
+            (!self.data_dir.is_empty()).then(|| format!("find {} -mindepth 1 -delete", shell_word(self.data_dir)));
+        let commands = ["untorn source drop --config FILE".to_owned()].into_iter().chain(empty).collect();
+        let (sql_server, sql) = self.reset_sql.first().cloned().unzip();
+        Details { remedy: Some(remedy), sql, sql_server, commands, offline: true, ..problem.into_details() }.into()
+    }
+}
+
+pub(super) fn shown_in_part(PartialTransactions { count, latest, message }: &PartialTransactions) -> Problem {
+    let earlier = if *count > 1 {
+        format!(" ({} earlier ones were shown in part, too; the log names them)", count - 1)
+    } else {
+        String::new()
+    };
+    Problem::new(Kind::TransactionIncomplete, format!("{message}{earlier}"))
+        .of_transaction(latest)
+        .with_remedy("complete or undo it at the sources, if the application has not; then accept it")
+        .with_command(command("skip", latest))
+}
+
+/// A CDC service's transaction that an operator has given up.
+pub(super) fn given_up(transaction: &str, stream: &str) -> Problem {
+    Problem::new(
+        Kind::TransactionSkipped,
+        format!("transaction {transaction} was given up, so rows may differ from the source's"),
+    )
+    .with_remedy("copy the source again")
+    .with_command(command("recopy --server", stream))
+}

@@ -1,0 +1,58 @@
+//! The state of every table: from what the log says of its copy, and from what the last check has found.
+
+use crate::admin::status::{TableState, TableStatus};
+use crate::applier::{StreamCheck, StreamProgress, TableCheck};
+use crate::coordinator::{CopyState, TableCopy, TableEvent};
+use crate::problem::Problem;
+use std::collections::BTreeMap;
+
+/// What is known of one stream's tables.
+pub(super) struct Evidence<'a> {
+    pub(super) copies: &'a [TableCopy],
+    /// Its open incidents, by table.
+    pub(super) incidents: BTreeMap<&'a str, &'a TableEvent>,
+    pub(super) progress: &'a StreamProgress,
+    /// Its source defines no tables that the replica could be compared with.
+    pub(super) needs_no_check: bool,
+    pub(super) check: Option<&'a StreamCheck>,
+    pub(super) has_check_expired: bool,
+}
+
+impl Evidence<'_> {
+    /// Adds the tables' problems to `problems`.
+    pub(super) fn states(
+        &self,
+        is_visible: impl Fn(&TableCopy) -> bool,
+        problems: &mut Vec<Problem>,
+    ) -> Vec<TableStatus> {
+        let published = self.copies.iter().map(|copy| (&*copy.table, Some(copy)));
+        let left =
+            self.incidents.iter().filter(|(_, event)| ***event == TableEvent::Left).map(|(table, _)| (*table, None));
+        let state = |(name, copy): (&str, Option<&TableCopy>)| {
+            let (state, problem) = self.state(name, copy.filter(|copy| !is_visible(copy)));
+            problems.extend(problem.cloned());
+            TableStatus { name: name.to_owned(), state }
+        };
+        published.chain(left).map(state).collect()
+    }
+
+    fn state(&self, table: &str, unfinished: Option<&TableCopy>) -> (TableState, Option<&Problem>) {
+        let (copying, check) = (&self.progress.copy, self.check.and_then(|check| check.tables.get(table)));
+        let state = match (unfinished.map(|copy| copy.state), self.incidents.get(table), check) {
+            (Some(_), ..) if copying.cut_off.iter().any(|failed| failed == table) && copying.cause.is_some() => {
+                TableState::CopyFailing
+            }
+            (Some(CopyState::Pending), ..) => TableState::CopyPending,
+            (Some(_), ..) => TableState::Copying,
+            (_, Some(TableEvent::Left), Some(TableCheck::Incident(problem))) => {
+                return (TableState::Unpublished, Some(problem));
+            }
+            (_, Some(_), Some(TableCheck::Incident(problem))) => return (TableState::Incomplete, Some(problem)),
+            (_, None, Some(TableCheck::Different(problem))) => return (TableState::Different, Some(problem)),
+            (_, None, Some(TableCheck::Same)) if !self.has_check_expired => TableState::Running,
+            (_, None, None) if self.needs_no_check => TableState::Running,
+            _ => TableState::Unchecked,
+        };
+        (state, None)
+    }
+}

@@ -1,0 +1,26 @@
+//! Tells `untorn version` the commit: `UNTORN_REVISION` where that is set, as for the image, or else Git's.
+
+use std::path::Path;
+use std::process::Command;
+
+fn git(arguments: &[&str]) -> Option<String> {
+    let output = Command::new("git").args(arguments).output().ok().filter(|output| output.status.success())?;
+    Some(String::from_utf8(output.stdout).ok()?.trim().to_owned())
+}
+
+fn commit() -> Option<String> {
+    // Sources that were unpacked inside another repository are not of its commit.
+    if !Path::new(".git").exists() {
+        return None;
+    }
+    if let Some(log) = git(&["rev-parse", "--git-path", "logs/HEAD"]).filter(|log| Path::new(log).exists()) {
+        println!("cargo::rerun-if-changed={log}");
+    }
+    git(&["rev-parse", "--short=12", "HEAD"])
+}
+
+fn main() {
+    println!("cargo::rerun-if-env-changed=UNTORN_REVISION");
+    let revision = std::env::var("UNTORN_REVISION").ok().or_else(commit);
+    println!("cargo::rustc-env=UNTORN_REVISION={}", revision.as_deref().unwrap_or("unknown"));
+}

@@ -1,0 +1,26 @@
+//! `untorn version`: what tells this program from another of the same version.
+
+use crate::{coordinator, tablet};
+
+const FEATURES: [(&str, bool); 7] = [
+    ("console", cfg!(feature = "console")),
+    ("sql", cfg!(feature = "sql")),
+    ("sqlite", cfg!(feature = "sqlite")),
+    ("postgres", cfg!(feature = "postgres")),
+    ("etcd", cfg!(feature = "etcd")),
+    ("object-store", cfg!(feature = "object-store")),
+    ("kafka", cfg!(feature = "kafka")),
+];
+
+pub(super) fn describe() -> String {
+    let features: Vec<&str> = FEATURES.iter().filter(|(_, is_built)| *is_built).map(|(name, _)| *name).collect();
+    format!(
+        "untorn {}\ncommit: {}\nfeatures: {}\nformats: log entry {}, log snapshot {}, tablet store {}\n",
+        env!("CARGO_PKG_VERSION"),
+        env!("UNTORN_REVISION"),
+        if features.is_empty() { "none".to_owned() } else { features.join(", ") },
+        coordinator::FORMAT_VERSION,
+        coordinator::SNAPSHOT_VERSION,
+        tablet::format::FORMAT_VERSION
+    )
+}

@@ -1,0 +1,18 @@
+//! Log items about incidents; see `state/incidents.rs`.
+
+use crate::record::SourceTabletId;
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
+pub enum IncidentItem {
+    /// The stream's server lacks a part of the history that was read from it.
+    Rewound { stream: SourceTabletId, message: String },
+    /// An operator has asked for its history to be checked again.
+    Resumed { stream: SourceTabletId },
+    /// An operator has skipped a transaction that wrote to these tables.
+    Skipped { transaction: String, tables: Vec<String> },
+    /// The incident of a stream's part of a table needs no more attention.
+    TableClosed { stream: SourceTabletId, table: String },
+    /// Nor do the transactions that were shown in part.
+    PartialClosed,
+}

@@ -1,0 +1,118 @@
+//! Evidence that a table was unpublished between two readings of the catalog, although it looks the same in both.
+//!
+//! PostgreSQL sends nothing about that, but a catalog row that was changed and changed back has a new `xmin`. A false
+//! alarm costs a copy of the table; a missed one loses rows.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// The parts of a [`super::Scope`] that hold the traces begin with this.
+pub(super) const PREFIX: &str = "trace-";
+
+/// Each is `None` where it does not apply, or where an earlier version did not record it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Traces<'a> {
+    /// `owner.xmin` of the publication: its options were set.
+    pub options: Option<&'a str>,
+    /// `owner.xmin` of the table's row type: the table was renamed, or moved to another schema.
+    pub name: Option<&'a str>,
+    /// `xmin` of its dependency on its schema, which shows a move even if the owner has changed, too.
+    pub schema: Option<&'a str>,
+    /// `toast.file.counted` of a table that may be made UNLOGGED.
+    pub storage: Option<&'a str>,
+    /// `oid-xmin` of each partition of a table that is published as a whole, with `+` if it may have brought rows.
+    pub partitions: Option<&'a str>,
+}
+
+impl<'a> Traces<'a> {
+    const NAMES: [&'static str; 5] = ["options", "name", "schema", "storage", "partitions"];
+
+    pub(super) fn read(parts: &'a str) -> Self {
+        let value = |name: &str| {
+            parts.split(',').find_map(|part| part.strip_prefix(PREFIX)?.strip_prefix(name)?.strip_prefix(':'))
+        };
+        let [options, name, schema, storage, partitions] = Self::NAMES.map(value);
+        Self { options, name, schema, storage, partitions }
+    }
+
+    /// Whether changes may have gone unsent between these traces and the newer ones.
+    pub(super) fn show_gap(&self, newer: &Self) -> bool {
+        let differ = |old: Option<&str>, new: Option<&str>, how: fn(&str, &str) -> bool| {
+            old.zip(new).is_some_and(|(old, new)| old != new && how(old, new))
+        };
+        differ(self.options, newer.options, has_same_owner)
+            || differ(self.name, newer.name, has_same_owner)
+            || differ(self.schema, newer.schema, |_, _| true)
+            || differ(self.storage, newer.storage, may_have_been_unlogged)
+            || differ(self.partitions, newer.partitions, have_rows_moved)
+    }
+}
+
+/// A new owner explains a new `xmin`.
+fn has_same_owner(old: &str, new: &str) -> bool {
+    old.split('.').next() == new.split('.').next()
+}
+
+/// `SET UNLOGGED` replaces the TOAST table, which `VACUUM FULL` and `TRUNCATE` keep. Without one, only `TRUNCATE` can be
+/// told from it: that resets the count of rows.
+fn may_have_been_unlogged(old: &str, new: &str) -> bool {
+    let (old, new): (Vec<_>, Vec<_>) = (old.split('.').collect(), new.split('.').collect());
+    match (&old[..], &new[..]) {
+        (["0", old_file, _], [_, new_file, counted]) | ([_, old_file, _], ["0", new_file, counted]) => {
+            old_file != new_file && *counted == "t"
+        }
+        _ => old.first() != new.first(),
+    }
+}
+
+/// Whether a partition has left with its rows, or has come with some.
+fn have_rows_moved(old: &str, new: &str) -> bool {
+    fn partitions(list: &str) -> BTreeMap<&str, bool> {
+        let listed = list.split('.').filter(|partition| !partition.is_empty());
+        listed.map(|partition| (partition.trim_end_matches('+'), partition.ends_with('+'))).collect()
+    }
+    let (old, new) = (partitions(old), partitions(new));
+    old.keys().any(|partition| !new.contains_key(partition))
+        || new.iter().any(|(partition, has_rows)| *has_rows && !old.contains_key(partition))
+}
+
+impl fmt::Display for Traces<'_> {
+    /// Each part with a comma before it.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let values = [self.options, self.name, self.schema, self.storage, self.partitions];
+        let mut known = Self::NAMES.iter().zip(values).filter_map(|(name, value)| Some((name, value?)));
+        known.try_for_each(|(name, value)| write!(f, ",{PREFIX}{name}:{value}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_gap(name: &str, old: &str, new: &str) -> bool {
+        let [old, new] = [old, new].map(|value| format!("key:1,{PREFIX}{name}:{value}"));
+        assert_eq!(format!("key:1{}", Traces::read(&old)), old);
+        assert!(!Traces::default().show_gap(&Traces::read(&new)), "an earlier version has recorded nothing");
+        Traces::read(&old).show_gap(&Traces::read(&new))
+    }
+
+    #[test]
+    fn a_new_owner_is_no_gap() {
+        assert!(is_gap("name", "10.700", "10.701") && !is_gap("name", "10.700", "11.701"));
+        assert!(is_gap("options", "10.700", "10.701") && !is_gap("options", "10.700", "10.700"));
+    }
+
+    #[test]
+    fn truncate_is_no_gap_and_neither_is_vacuum_full_with_a_toast_table() {
+        assert!(is_gap("storage", "5.7.t", "9.8.t") && !is_gap("storage", "5.7.t", "5.8.t"));
+        assert!(is_gap("storage", "0.7.f", "0.8.t") && !is_gap("storage", "0.7.t", "0.8.f"));
+        assert!(!is_gap("storage", "0.7.t", "9.7.t"), "its first column that can be large");
+    }
+
+    #[test]
+    fn an_empty_partition_is_no_gap() {
+        assert!(!is_gap("partitions", "", "1-7") && !is_gap("partitions", "1-7", "1-7+.2-8"));
+        assert!(is_gap("partitions", "1-7", "1-7.2-8+") && is_gap("partitions", "1-7.2-8", "2-8"));
+        assert!(is_gap("partitions", "1-7", "1-9"), "detached, and attached again");
+    }
+}

@@ -1,0 +1,106 @@
+//! Incidents: problems that cannot be found again by looking at the servers, so the log keeps them until they are fixed or
+//! an operator accepts them.
+
+use super::State;
+use crate::coordinator::log::{IncidentItem, Scope};
+use crate::record::{LastCommit, LogPosition, SourceTabletId};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+#[derive(Clone, Debug, Default, Hash, PartialEq, Serialize, Deserialize)]
+pub struct Incidents {
+    /// What each stream's server must still have; see [`LastCommit`].
+    pub(crate) last_commits: BTreeMap<SourceTabletId, LastCommit>,
+    /// Streams whose servers went back in time, and what showed it.
+    pub(crate) rewound: BTreeMap<SourceTabletId, String>,
+    /// At most one for each stream's part of a table.
+    pub tables: BTreeMap<(SourceTabletId, String), TableIncident>,
+    pub partial: Option<PartialTransactions>,
+}
+
+#[derive(Clone, Debug, Hash, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TableIncident {
+    pub event: TableEvent,
+    pub position: LogPosition,
+    /// False once it needs no more attention.
+    pub is_open: bool,
+}
+
+#[derive(Clone, Debug, Hash, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TableEvent {
+    /// It left the publication after readers had seen it. Ends when it returns.
+    Left,
+    /// It lacks the writes of this transaction. Ends with the next copy.
+    Skipped(String),
+    /// The publication stopped sending some kinds of changes. Ends when it sends all.
+    Restricted,
+}
+
+/// Transactions that became visible without one of their parts.
+#[derive(Clone, Debug, Hash, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PartialTransactions {
+    pub count: u64,
+    /// The name of the latest.
+    pub latest: String,
+    /// What it lacks.
+    pub message: String,
+}
+
+impl Incidents {
+    pub(super) fn note_partial(&mut self, latest: String, message: String) {
+        let count = self.partial.as_ref().map_or(0, |partial| partial.count) + 1;
+        self.partial = Some(PartialTransactions { count, latest, message });
+    }
+
+    pub(super) fn note(&mut self, stream: SourceTabletId, table: &str, event: TableEvent, position: LogPosition) {
+        self.tables.insert((stream, table.to_owned()), TableIncident { event, position, is_open: true });
+    }
+
+    /// Ends the incident of a stream's part of a table, if it is such an event.
+    pub(super) fn end(&mut self, stream: SourceTabletId, table: &str, is_ended: impl Fn(&TableEvent) -> bool) {
+        if self.event(stream, table).is_some_and(is_ended) {
+            self.tables.remove(&(stream, table.to_owned()));
+        }
+    }
+
+    pub(crate) fn event(&self, stream: SourceTabletId, table: &str) -> Option<&TableEvent> {
+        self.tables.get(&(stream, table.to_owned())).map(|incident| &incident.event)
+    }
+
+    pub(super) fn forget_stream(&mut self, stream: SourceTabletId) {
+        self.last_commits.remove(&stream);
+        self.rewound.remove(&stream);
+        self.tables.retain(|(of, _), _| *of != stream);
+    }
+}
+
+impl State {
+    pub(super) fn fold_incident(&mut self, item: &IncidentItem) {
+        match item {
+            IncidentItem::Rewound { stream, message } => drop(self.incidents.rewound.insert(*stream, message.clone())),
+            IncidentItem::Resumed { stream } => drop(self.incidents.rewound.remove(stream)),
+            IncidentItem::Skipped { transaction, tables } => {
+                for record in self.streams.iter().filter(|record| !record.left) {
+                    for copy in record.copies.iter().filter(|copy| tables.contains(&copy.table)) {
+                        let event = TableEvent::Skipped(transaction.clone());
+                        self.incidents.note(record.stream, &copy.table, event, self.position);
+                    }
+                }
+            }
+            IncidentItem::TableClosed { stream, table } => {
+                self.incidents.tables.entry((*stream, table.clone())).and_modify(|incident| incident.is_open = false);
+            }
+            IncidentItem::PartialClosed => self.incidents.partial = None,
+        }
+    }
+
+    /// A table is about to get a new scope. A publication that has left out changes from the start was meant to.
+    pub(super) fn note_restriction(&mut self, stream: SourceTabletId, table: &str, scope: &str) {
+        let (before, omitted) = (self.scope(stream, table), Scope::read(scope).omitted_operations());
+        if omitted == 0 {
+            self.incidents.end(stream, table, |event| *event == TableEvent::Restricted);
+        } else if !Scope::read(before).since.is_empty() && omitted > Scope::read(before).omitted_operations() {
+            self.incidents.note(stream, table, TableEvent::Restricted, self.position);
+        }
+    }
+}

@@ -1,0 +1,25 @@
+//! Two cheap queries that tell whether a server's tables may have changed since they were last read.
+
+/// What every change of a publication's tables, and of their columns' types, changes: how many rows the catalogs hold, and by whom each
+/// was written. Tables that come and go with a session are left out, and so are the types that stand for tables and arrays.
+pub const CATALOG: &str = "
+    WITH c AS MATERIALIZED (
+        SELECT oid, xmin FROM pg_catalog.pg_class WHERE relkind IN ('r', 'p', 'c') AND relpersistence <> 't'),
+    written(catalog, entry, writer) AS (
+        SELECT 1, oid, xmin FROM c
+        UNION ALL SELECT 2, attrelid, xmin FROM pg_catalog.pg_attribute
+            WHERE attnum > 0 AND attrelid >= 16384 AND attrelid IN (SELECT oid FROM c)
+        UNION ALL SELECT 3, indexrelid, xmin FROM pg_catalog.pg_index WHERE indrelid >= 16384 AND indrelid IN (SELECT oid FROM c)
+        UNION ALL SELECT 4, inhrelid, xmin FROM pg_catalog.pg_inherits
+        UNION ALL SELECT 5, oid, xmin FROM pg_catalog.pg_namespace WHERE nspname NOT LIKE 'pg\\_%'
+        UNION ALL SELECT 6, oid, xmin FROM pg_catalog.pg_type WHERE oid >= 16384 AND typelem = 0 AND typrelid = 0
+        UNION ALL SELECT 7, oid, xmin FROM pg_catalog.pg_enum
+        UNION ALL SELECT 8, oid, xmin FROM pg_catalog.pg_publication
+        UNION ALL SELECT 9, oid, xmin FROM pg_catalog.pg_publication_rel
+        UNION ALL SELECT 10, oid, xmin FROM pg_catalog.pg_publication_namespace)
+    SELECT pg_catalog.concat_ws(' ', pg_catalog.count(*),
+        pg_catalog.sum(pg_catalog.hashint8extended(entry::int8 * 16 + catalog, writer::text::int8)))
+    FROM written";
+
+/// The end of the server's WAL, and since when it runs: another one may come to the same end.
+pub const WAL: &str = "SELECT pg_catalog.pg_current_wal_insert_lsn() || ' ' || pg_catalog.pg_postmaster_start_time()";

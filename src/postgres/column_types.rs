@@ -1,0 +1,157 @@
+//! The exact types of columns, and whether a column of one type keeps the values of another unchanged.
+
+use super::{Failure, Sql};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, HashMap};
+
+/// The type modifiers of `numeric` and the character types include a length word.
+const VARHDRSZ: i32 = 4;
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ColumnType {
+    /// As SQL writes it, with precision or length.
+    pub sql: String,
+    /// What it consists of, with domains, arrays and composite types resolved.
+    pub scalars: Vec<Scalar>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Scalar {
+    /// `pg_type.typname`; `enum` for every enum.
+    pub name: String,
+    /// -1 where there is none.
+    pub modifier: i32,
+}
+
+/// A table's columns by name.
+pub type ColumnTypes = BTreeMap<String, ColumnType>;
+
+/// The columns of these tables, by the tables' OIDs.
+///
+/// # Errors
+/// The server's error.
+pub async fn of_tables(sql: &mut Sql, tables: &[u32]) -> Result<HashMap<u32, ColumnTypes>, Failure> {
+    let query = "
+        WITH RECURSIVE used AS MATERIALIZED (
+            SELECT attrelid, attname, atttypid, atttypmod FROM pg_catalog.pg_attribute
+            WHERE attrelid = ANY ($1) AND attnum > 0 AND NOT attisdropped),
+        part(top, top_modifier, path, type, modifier) AS (
+            SELECT DISTINCT atttypid, atttypmod, ARRAY[]::int2[], atttypid, atttypmod FROM used
+            UNION ALL
+            SELECT p.top, p.top_modifier, p.path || i.nth, i.type, i.modifier
+            FROM part p JOIN pg_catalog.pg_type t ON t.oid = p.type, LATERAL (
+                SELECT 0::int2, t.typbasetype, t.typtypmod WHERE t.typtype = 'd'
+                UNION ALL SELECT 0::int2, t.typelem, p.modifier WHERE t.typtype = 'b' AND t.typcategory = 'A'
+                UNION ALL SELECT a.attnum, a.atttypid, a.atttypmod FROM pg_catalog.pg_attribute a
+                    WHERE a.attrelid = t.typrelid AND a.attnum > 0 AND NOT a.attisdropped) i (nth, type, modifier)),
+        resolved AS MATERIALIZED (
+            SELECT top, top_modifier, pg_catalog.format_type(top, top_modifier) AS sql,
+                   pg_catalog.array_agg(CASE t.typtype WHEN 'e' THEN 'enum' ELSE t.typname::text END ORDER BY path) AS names,
+                   pg_catalog.array_agg(modifier ORDER BY path) AS modifiers
+            FROM part JOIN pg_catalog.pg_type t ON t.oid = type
+            WHERE t.typtype NOT IN ('d', 'c') AND t.typcategory <> 'A' GROUP BY top, top_modifier)
+        SELECT attrelid, attname::text, coalesce(sql, ''), coalesce(names, '{}'), coalesce(modifiers, '{}')
+        FROM used LEFT JOIN resolved ON top = atttypid AND top_modifier = atttypmod";
+    let mut found: HashMap<u32, ColumnTypes> = HashMap::new();
+    for row in sql.query(query, &[&tables]).await? {
+        let (names, modifiers): (Vec<String>, Vec<i32>) = (row.get(3), row.get(4));
+        let scalars = names.into_iter().zip(modifiers).map(|(name, modifier)| Scalar { name, modifier }).collect();
+        found.entry(row.get(0)).or_default().insert(row.get(1), ColumnType { sql: row.get(2), scalars });
+    }
+    Ok(found)
+}
+
+impl ColumnType {
+    /// Whether a column of this type may silently store something else than a value of the `source` type. A value that
+    /// the server refuses with an error does not count.
+    #[must_use]
+    pub fn may_round(&self, source: &Self) -> bool {
+        match (&self.scalars[..], &source.scalars[..]) {
+            ([held], _) if held.is_text() => false,
+            (held, source) if held.len() == source.len() => held.iter().zip(source).any(|(h, s)| !h.keeps(s)),
+            // The server refuses a record with another number of attributes.
+            _ => false,
+        }
+    }
+}
+
+impl Scalar {
+    /// Values that are too long for a `varchar` are refused when they are written.
+    fn is_text(&self) -> bool {
+        matches!(&*self.name, "text" | "varchar" | "citext" | "enum")
+    }
+
+    /// Digits after the decimal point; `i32::MAX` where any number is kept.
+    fn scale(&self) -> i32 {
+        match &*self.name {
+            "int2" | "int4" | "int8" | "date" => 0,
+            // Eleven bits with a sign.
+            "numeric" if self.modifier >= VARHDRSZ => (((self.modifier - VARHDRSZ) & 0x7ff) ^ 1024) - 1024,
+            "timestamp" | "timestamptz" | "time" | "timetz" | "interval" if self.modifier < 0 => 6,
+            "timestamp" | "timestamptz" | "time" | "timetz" | "interval" => (self.modifier & 0xffff).min(6),
+            _ => i32::MAX,
+        }
+    }
+
+    /// The units of an interval, as a bit mask.
+    fn interval_fields(&self) -> i32 {
+        (self.modifier >> 16) & 0x7fff
+    }
+
+    fn keeps(&self, source: &Self) -> bool {
+        let has_digits = self.scale() >= source.scale();
+        match (&*source.name, &*self.name) {
+            _ if self.is_text() => true,
+            ("interval", "interval") => has_digits && source.interval_fields() & !self.interval_fields() == 0,
+            (from, to) if from == to => has_digits,
+            // A fraction, or a number that is out of range, is an error.
+            ("int2" | "int4" | "int8" | "numeric" | "float4" | "float8", "int2" | "int4" | "int8") => true,
+            ("int2" | "int4" | "int8" | "float4" | "float8", "numeric")
+            | ("date" | "timestamp" | "timestamptz", "timestamp" | "timestamptz")
+            | ("time", "timetz") => has_digits,
+            ("int2", "float4") | ("int2" | "int4" | "float4", "float8") | ("json", "jsonb") | ("jsonb", "json") => true,
+            _ => false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of(name: &str, modifier: i32) -> ColumnType {
+        ColumnType { sql: String::new(), scalars: vec![Scalar { name: name.into(), modifier }] }
+    }
+
+    fn numeric(precision: i32, scale: i32) -> ColumnType {
+        of("numeric", (precision << 16 | scale & 0x7ff) + VARHDRSZ)
+    }
+
+    #[test]
+    fn the_first_of_each_pair_rounds_the_second_and_not_the_other_way_round() {
+        let interval_day = of("interval", 8 << 16 | 0xffff);
+        let pairs = [
+            (numeric(8, 2), numeric(12, 4)),
+            (numeric(8, 2), of("numeric", -1)),
+            (numeric(8, -2), of("int4", -1)),
+            (of("date", -1), of("timestamptz", -1)),
+            (of("float4", -1), of("float8", -1)),
+            (of("timestamp", 0), of("timestamp", -1)),
+            (of("time", 3), of("time", 6)),
+            (interval_day, of("interval", -1)),
+            (of("float8", -1), of("int8", -1)),
+            (of("int4", -1), of("text", -1)),
+            (of("bpchar", 9), of("varchar", 9)),
+        ];
+        for (narrow, wide) in pairs {
+            assert!(narrow.may_round(&wide) && !wide.may_round(&narrow), "{narrow:?} and {wide:?}");
+        }
+    }
+
+    #[test]
+    fn what_is_refused_is_not_rounded() {
+        assert!(!of("int4", -1).may_round(&of("int8", -1)));
+        assert!(!numeric(8, 2).may_round(&numeric(12, 2)));
+        assert!(!of("timestamp", 6).may_round(&of("timestamp", -1)));
+    }
+}

@@ -1,0 +1,354 @@
+//! What is wrong, where, and how to fix it. A [`Problem`] travels as fields from where it is found to `untorn status`, and
+//! becomes text only for output. Code decides by its [`Kind`], never by its words.
+
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::ops::Deref;
+
+macro_rules! kinds {
+    ($($(#[$doc:meta])* $kind:ident = $name:literal,)*) => {
+        /// The class of a problem. Its name is part of the status JSON and of the metrics.
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Default, Serialize, Deserialize)]
+        pub enum Kind {
+            $($(#[$doc])* #[serde(rename = $name)] $kind,)*
+            /// Also a kind that only a newer version knows.
+            #[default]
+            #[serde(rename = "other", other)]
+            Other,
+        }
+
+        impl Kind {
+            pub const ALL: &[Self] = &[$(Self::$kind,)* Self::Other];
+
+            #[must_use]
+            pub const fn name(self) -> &'static str {
+                match self {
+                    $(Self::$kind => $name,)*
+                    Self::Other => "other",
+                }
+            }
+        }
+    };
+}
+
+kinds! {
+    /// The stream is not open yet.
+    Starting = "starting",
+    SourceUnavailable = "source-unavailable",
+    /// The source's certificate is not accepted.
+    SourceCertificate = "source-certificate",
+    /// An error of the source that has no kind of its own.
+    SourceError = "source-error",
+    SourcePrivilege = "source-privilege",
+    /// The source holds its changes back until a standby has them.
+    SourceWaitsForStandby = "source-waits-for-standby",
+    /// The source lacks transactions that were read from it.
+    SourceRewound = "source-rewound",
+    /// The source cannot send the changes that follow the checkpoint.
+    SlotLost = "slot-lost",
+    /// A CDC service has dropped the records that follow the checkpoint.
+    CheckpointLost = "checkpoint-lost",
+    /// The slot belongs to another data directory.
+    SlotForeign = "slot-foreign",
+    PublicationMissing = "publication-missing",
+    /// The publication sends fewer kinds of changes than before.
+    PublicationRestricted = "publication-restricted",
+    /// An UPDATE or DELETE does not say which row it means.
+    ReplicaIdentity = "replica-identity",
+    TableUnpublished = "table-unpublished",
+    /// A table is gone at a source, and the replica still has its rows.
+    TableDropped = "table-dropped",
+    /// A copy waits for another server's part of the table.
+    CopyWaits = "copy-waits",
+    /// The stream pauses until the replica or another stream has caught up.
+    BackPressure = "back-pressure",
+    LogUnavailable = "log-unavailable",
+    ReplicaUnavailable = "replica-unavailable",
+    ReplicaPrivilege = "replica-privilege",
+    /// The replica lacks what it had acknowledged.
+    ReplicaLost = "replica-lost",
+    /// The replica's database belongs to another data directory.
+    ReplicaForeign = "replica-foreign",
+    TableMissing = "table-missing",
+    TableNotEmpty = "table-not-empty",
+    /// The replica's table is defined in a way that cannot take the source's rows.
+    TableDefinition = "table-definition",
+    ColumnMissing = "column-missing",
+    /// A column at the replica may round the source's values.
+    ColumnType = "column-type",
+    TypeMissing = "type-missing",
+    KeyMissing = "key-missing",
+    /// A partition at the source is not one at the replica.
+    PartitionDetached = "partition-detached",
+    RowRefused = "row-refused",
+    /// One of several sources truncated a table whose rows the replica cannot tell apart by source.
+    SharedTruncate = "shared-truncate",
+    TransactionSkipped = "transaction-skipped",
+    /// A transaction became visible without one of its parts.
+    TransactionIncomplete = "transaction-incomplete",
+}
+
+impl Kind {
+    #[must_use]
+    pub fn named(name: &str) -> Self {
+        Self::ALL.iter().copied().find(|kind| kind.name() == name).unwrap_or_default()
+    }
+
+    /// Whether the stream can only continue with a new slot and a new copy.
+    #[must_use]
+    pub const fn needs_new_slot(self) -> bool {
+        matches!(self, Self::SlotLost | Self::SourceRewound)
+    }
+}
+
+/// A source server, a replica server or a replica tablet. It reads as its label.
+#[derive(Clone, PartialEq, Eq, Debug, Hash, Default)]
+pub struct Server {
+    /// Its name in the configuration.
+    pub name: String,
+    /// What messages call it, usually with its address.
+    pub label: String,
+}
+
+impl Server {
+    #[must_use]
+    pub fn tablet(name: &str) -> Self {
+        Self { name: name.to_owned(), label: format!("replica tablet {name}") }
+    }
+
+    #[must_use]
+    pub fn problem(&self, kind: Kind, message: impl Into<String>) -> Problem {
+        Problem::new(kind, message).at(self)
+    }
+}
+
+impl Deref for Server {
+    type Target = str;
+
+    fn deref(&self) -> &str {
+        &self.label
+    }
+}
+
+impl fmt::Display for Server {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.label)
+    }
+}
+
+/// The fields of a [`Problem`]. To fix it: stop untorn if `offline`, run `sql`, run `commands`, and start untorn again.
+#[derive(Clone, PartialEq, Eq, Debug, Hash, Default)]
+pub struct Details {
+    pub kind: Kind,
+    pub server: Option<Server>,
+    /// `schema.table`, as the replica calls it.
+    pub table: Option<String>,
+    /// The transaction that `untorn skip` would give up.
+    pub transaction: Option<String>,
+    pub message: String,
+    /// What to do, in words.
+    pub remedy: Option<String>,
+    /// Statements that fix it, one a line. Never the statement that failed.
+    pub sql: Option<String>,
+    /// Where to run them, if not at `server`.
+    pub sql_server: Option<String>,
+    /// Shell commands.
+    pub commands: Vec<String>,
+    pub offline: bool,
+}
+
+/// Boxed, because it is the error of calls on a row's path.
+#[derive(Clone, PartialEq, Eq, Debug, Hash, Default)]
+pub struct Problem(Box<Details>);
+
+impl Problem {
+    #[must_use]
+    pub fn new(kind: Kind, message: impl Into<String>) -> Self {
+        Details { kind, message: message.into(), ..Details::default() }.into()
+    }
+
+    /// Sets the server, unless whoever found the problem has named one.
+    #[must_use]
+    pub fn at(mut self, server: &Server) -> Self {
+        self.0.server.get_or_insert_with(|| server.clone());
+        self
+    }
+
+    /// Sets the kind, unless whoever found the problem has named one.
+    #[must_use]
+    pub fn or_kind(mut self, kind: Kind) -> Self {
+        if self.kind == Kind::Other {
+            self.0.kind = kind;
+        }
+        self
+    }
+
+    #[must_use]
+    pub fn of_table(mut self, table: impl Into<String>) -> Self {
+        self.0.table = Some(table.into());
+        self
+    }
+
+    #[must_use]
+    pub fn of_transaction(mut self, transaction: impl ToString) -> Self {
+        self.0.transaction = Some(transaction.to_string());
+        self
+    }
+
+    #[must_use]
+    pub fn with_message(mut self, message: impl Into<String>) -> Self {
+        self.0.message = message.into();
+        self
+    }
+
+    #[must_use]
+    pub fn with_remedy(mut self, remedy: impl Into<String>) -> Self {
+        self.0.remedy = Some(remedy.into());
+        self
+    }
+
+    /// Empty SQL is none.
+    #[must_use]
+    pub fn with_sql(mut self, sql: impl Into<String>) -> Self {
+        self.0.sql = Some(sql.into()).filter(|sql| !sql.is_empty());
+        self
+    }
+
+    #[must_use]
+    pub fn with_command(mut self, command: String) -> Self {
+        self.0.commands.push(command);
+        self
+    }
+
+    /// The table is to be copied again as the last step.
+    #[must_use]
+    pub fn with_recopy(self, table: &str) -> Self {
+        self.of_table(table).with_command(command("recopy --table", table))
+    }
+
+    /// The name of the server at which [`Details::sql`] is to be run.
+    #[must_use]
+    pub fn runs_sql_at(&self) -> Option<&str> {
+        self.sql.as_ref()?;
+        self.sql_server.as_deref().or_else(|| Some(&self.server.as_ref()?.name))
+    }
+
+    /// The server and the message.
+    #[must_use]
+    pub fn what(&self) -> String {
+        self.server.as_ref().map_or_else(|| self.message.clone(), |server| format!("{server}: {}", self.message))
+    }
+
+    /// The remedy and its steps, up to where the SQL follows; empty if there is none.
+    #[must_use]
+    pub fn how(&self) -> String {
+        let place = self.sql_server.as_ref().map_or_else(|| "there".to_owned(), |server| format!("at {server}"));
+        let commands: Vec<String> = self.commands.iter().map(|command| format!("`{command}`")).collect();
+        let steps = match (self.sql.is_some(), commands.join(", then ")) {
+            (false, commands) if commands.is_empty() => return self.remedy.clone().unwrap_or_default(),
+            (false, commands) => format!("run {commands}"),
+            (true, commands) if commands.is_empty() => format!("run {place}"),
+            (true, commands) => format!("run the SQL below {place}, then {commands}"),
+        };
+        let steps = if self.offline { format!("stop untorn, {steps}, and start untorn again") } else { steps };
+        let colon = if self.sql.is_some() { ":" } else { "" };
+        self.remedy.as_ref().map_or_else(|| format!("{steps}{colon}"), |remedy| format!("{remedy}; {steps}{colon}"))
+    }
+
+    /// Everything but the SQL, in one line.
+    #[must_use]
+    pub fn sentence(&self) -> String {
+        let how = self.how();
+        if how.is_empty() { self.what() } else { format!("{}; {how}", self.what()) }
+    }
+
+    #[must_use]
+    pub fn into_details(self) -> Details {
+        *self.0
+    }
+}
+
+impl Deref for Problem {
+    type Target = Details;
+
+    fn deref(&self) -> &Details {
+        &self.0
+    }
+}
+
+impl From<Details> for Problem {
+    fn from(details: Details) -> Self {
+        Self(Box::new(details))
+    }
+}
+
+impl From<String> for Problem {
+    fn from(message: String) -> Self {
+        Self::new(Kind::Other, message)
+    }
+}
+
+impl From<&str> for Problem {
+    fn from(message: &str) -> Self {
+        Self::new(Kind::Other, message)
+    }
+}
+
+impl fmt::Display for Problem {
+    /// The SQL comes last, in lines of its own, ready to be pasted.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.sentence())?;
+        self.sql.as_ref().map_or(Ok(()), |sql| write!(f, "\n{sql}"))
+    }
+}
+
+/// The command line `untorn WORDS ARGUMENT`, safe to paste into a shell.
+#[must_use]
+pub fn command(words: &str, argument: &str) -> String {
+    let is_positional = !words.contains("--");
+    match shell_word(argument) {
+        quoted if is_positional && quoted != argument => format!("untorn {words} -- {quoted}"),
+        quoted if argument.starts_with('-') => format!("untorn {words}={quoted}"),
+        word => format!("untorn {words} {word}"),
+    }
+}
+
+/// The text as one word of a shell command.
+#[must_use]
+pub fn shell_word(text: &str) -> String {
+    let is_plain = text.starts_with(|c: char| c.is_alphanumeric() || c == '/')
+        && text.chars().all(|c| c.is_alphanumeric() || "-_.:#/".contains(c));
+    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', "'\\''")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn steps_are_printed_in_their_order_and_sql_comes_last() {
+        let server = Server { name: "r".into(), label: "r (db:5432/shop)".into() };
+        let problem = server.problem(Kind::TableMissing, "table t is gone");
+        assert_eq!(problem.to_string(), "r (db:5432/shop): table t is gone");
+        assert_eq!(problem.runs_sql_at(), None);
+        let problem = problem.with_sql("CREATE TABLE t ();");
+        assert_eq!(problem.to_string(), "r (db:5432/shop): table t is gone; run there:\nCREATE TABLE t ();");
+        assert_eq!(problem.runs_sql_at(), Some("r"));
+        let problem = problem.with_remedy("restore it").with_recopy("public.t");
+        assert_eq!(problem.how(), "restore it; run the SQL below there, then `untorn recopy --table public.t`:");
+    }
+
+    #[test]
+    fn names_stay_text_in_commands() {
+        assert_eq!(command("skip", "x12"), "untorn skip x12");
+        assert_eq!(command("skip", "-a; b'"), r"untorn skip -- '-a; b'\'''");
+        assert_eq!(command("recopy --table", "public.$(a b)"), "untorn recopy --table 'public.$(a b)'");
+        assert_eq!(command("recopy --table", "-s.t"), "untorn recopy --table='-s.t'");
+    }
+
+    #[test]
+    fn a_kind_of_a_newer_version_is_other() {
+        assert!(Kind::ALL.iter().all(|kind| Kind::named(kind.name()) == *kind));
+        assert_eq!(Kind::named("of-the-future"), Kind::Other);
+    }
+}

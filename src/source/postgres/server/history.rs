@@ -1,0 +1,85 @@
+//! Whether a server still has the history that was read from it.
+//!
+//! A server that comes back from a disk snapshot, or a standby that is promoted to a timeline number that was used before,
+//! has the same identity, and in time reaches the same positions. Its slot, however, is where it was before the histories
+//! parted. So whenever the slot is behind the checkpoint, the WAL between the two is decoded again, without consuming it, and
+//! must end with the commit that the log has recorded.
+
+use super::slot::SlotReading;
+use crate::postgres::{Failure, Sql, timestamp};
+use crate::record::LastCommit;
+use crate::source::postgres::decoding::commit_watch::end_of;
+use crate::source::postgres::decoding::frame::{PROTOCOL_VERSION, lsn};
+use pg_walstream::protocol::LogicalReplicationParser;
+
+/// The last transaction that ends between the slot's position and the checkpoint.
+///
+/// # Errors
+/// The server's error.
+pub async fn last_commit(sql: &mut Sql, slot: &SlotReading, checkpoint: u64) -> Result<Option<LastCommit>, Failure> {
+    // No value is converted on the way, so none can fail to be.
+    sql.text("SET client_encoding = 'SQL_ASCII'").await?;
+    let query = format!(
+        "SELECT xid::text, data FROM {} WHERE lsn <= '{}' AND substr(data, 1, 1) IN ('C', 'P', 'K', 'r')
+         ORDER BY lsn DESC LIMIT 1",
+        slot.peek(checkpoint),
+        lsn(checkpoint)
+    );
+    let rows = sql.query(&query, &[]).await?;
+    let Some(row) = rows.first() else { return Ok(None) };
+    // A gid may be in any encoding, and is not needed.
+    let mut message: Vec<u8> = row.get(1);
+    let fixed = match message.first() {
+        Some(b'r') => 38,
+        _ => 30,
+    };
+    message.iter_mut().skip(fixed).filter(|byte| !byte.is_ascii()).for_each(|byte| *byte = b'?');
+    let parsed =
+        LogicalReplicationParser::with_protocol_version(PROTOCOL_VERSION).parse_wal_message_bytes(message.into());
+    let parsed = parsed.map_err(Failure::lost)?;
+    Ok(end_of(&parsed.message, row.get::<_, &str>(0).parse().unwrap_or_default()))
+}
+
+/// How the server's history differs, if it does. `found` is the answer of [`last_commit`] for a slot at `slot_at`.
+#[must_use]
+pub fn difference(logged: LastCommit, found: Option<LastCommit>, slot_at: u64) -> Option<String> {
+    let is_in_overlap = logged.xid != 0 && logged.end > slot_at;
+    let describe = |commit: LastCommit| {
+        format!("transaction {} at {} ({})", commit.xid, lsn(commit.end), timestamp::utc(commit.time.micros()))
+    };
+    match found {
+        Some(found) if found == logged => None,
+        Some(found) if found.end > logged.end.max(slot_at) => {
+            Some(format!("it has {}, where it had none when that position was read", describe(found)))
+        }
+        _ => is_in_overlap.then(|| format!("it lacks {}, which was read from it", describe(logged))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::record::HybridTime;
+
+    fn commit(end: u64, xid: u32, micros: u64) -> LastCommit {
+        LastCommit { end, xid, time: HybridTime::from_micros(micros) }
+    }
+
+    #[test]
+    fn the_overlap_must_end_with_the_logged_commit() {
+        let logged = commit(50, 7, 1000);
+        assert_eq!(difference(logged, Some(logged), 10), None);
+        for other in [None, Some(commit(50, 7, 1001)), Some(commit(40, 6, 900)), Some(commit(60, 8, 2000))] {
+            assert!(difference(logged, other, 10).is_some(), "{other:?}");
+        }
+    }
+
+    #[test]
+    fn an_overlap_behind_the_logged_commit_must_be_empty() {
+        for logged in [commit(50, 7, 1000), LastCommit::unknown_upto(50)] {
+            assert_eq!(difference(logged, None, 50), None);
+            assert!(difference(logged, Some(commit(60, 8, 2000)), 50).is_some());
+        }
+        assert_eq!(difference(LastCommit::unknown_upto(50), Some(commit(40, 6, 900)), 10), None);
+    }
+}

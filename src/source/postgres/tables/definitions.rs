@@ -1,0 +1,70 @@
+//! The definitions of published tables, beyond what the stream says of them.
+
+use super::relation::{PublishedRelation, type_names};
+use super::rules::TableRules;
+use crate::postgres::definition::{ColumnDefinition, Partition, TableDefinition};
+use crate::postgres::{Failure, Sql, column_types};
+use std::collections::HashMap;
+
+/// Without its table, `pg_get_expr` takes no lock.
+const PARTITIONS: &str = "
+    SELECT c.oid, n.nspname::text, p.relname::text, pg_catalog.pg_get_expr(c.relpartbound, 0)
+    FROM pg_catalog.pg_class c JOIN pg_catalog.pg_inherits i ON i.inhrelid = c.oid
+    JOIN pg_catalog.pg_class p ON p.oid = i.inhparent JOIN pg_catalog.pg_namespace n ON n.oid = p.relnamespace
+    WHERE c.oid = ANY ($1) AND c.relpartbound IS NOT NULL";
+
+/// A domain counts as its base type, as in the transaction log, and an array as its element.
+const CREATE_TYPES: &str = "
+    WITH RECURSIVE below(top, type) AS (
+        SELECT oid, oid FROM pg_catalog.pg_type WHERE oid = ANY ($1) AND oid >= 16384
+        UNION ALL SELECT b.top, CASE t.typtype WHEN 'd' THEN t.typbasetype ELSE t.typelem END
+        FROM below b JOIN pg_catalog.pg_type t ON t.oid = b.type WHERE t.typtype = 'd' OR t.typcategory = 'A')
+    SELECT top, CASE WHEN n.nspname = 'public' THEN '' ELSE pg_catalog.format(E'CREATE SCHEMA IF NOT EXISTS %I;\\n', n.nspname) END
+        || coalesce(
+            (SELECT pg_catalog.format('CREATE EXTENSION IF NOT EXISTS %I SCHEMA %I CASCADE;', e.extname, n.nspname)
+             FROM pg_catalog.pg_depend d JOIN pg_catalog.pg_extension e ON e.oid = d.refobjid
+             WHERE d.classid = 'pg_catalog.pg_type'::regclass AND d.objid = t.oid AND d.deptype = 'e'),
+            pg_catalog.format('CREATE TYPE %I.%I AS ', n.nspname, t.typname) || CASE t.typtype
+                WHEN 'e' THEN (SELECT 'ENUM (' || pg_catalog.string_agg(pg_catalog.quote_literal(enumlabel), ', ' ORDER BY enumsortorder)
+                               FROM pg_catalog.pg_enum WHERE enumtypid = t.oid)
+                WHEN 'c' THEN (SELECT '(' || pg_catalog.string_agg(
+                                   pg_catalog.format('%I %s', attname, pg_catalog.format_type(atttypid, atttypmod)), ', ' ORDER BY attnum)
+                               FROM pg_catalog.pg_attribute WHERE attrelid = t.typrelid AND attnum > 0 AND NOT attisdropped)
+                WHEN 'r' THEN (SELECT 'RANGE (SUBTYPE = ' || pg_catalog.format_type(rngsubtype, NULL)
+                               FROM pg_catalog.pg_range WHERE rngtypid = t.oid)
+                END || ');')
+    FROM below JOIN pg_catalog.pg_type t ON t.oid = type JOIN pg_catalog.pg_namespace n ON n.oid = t.typnamespace
+    WHERE t.oid >= 16384 AND t.typtype <> 'd' AND t.typcategory <> 'A'";
+
+/// # Errors
+/// The server's error.
+pub async fn of(
+    sql: &mut Sql,
+    tables: &[PublishedRelation],
+    rules: &TableRules,
+) -> Result<Vec<TableDefinition>, Failure> {
+    let oids: Vec<u32> = tables.iter().map(|table| table.relation.id).collect();
+    let mut types: Vec<u32> =
+        tables.iter().flat_map(|table| &table.relation.columns).map(|column| column.type_id).collect();
+    types.sort_unstable();
+    types.dedup();
+    let names = type_names(sql, &types).await?;
+    let exact = column_types::of_tables(sql, &oids).await?;
+    let create: HashMap<u32, Option<String>> =
+        sql.query(CREATE_TYPES, &[&types]).await?.iter().map(|row| (row.get(0), row.get(1))).collect();
+    let mut partitions = HashMap::new();
+    for row in sql.query(PARTITIONS, &[&oids]).await? {
+        if let Some(parent) = rules.name_of(row.get(1), row.get(2)) {
+            partitions.insert(row.get::<_, u32>(0), Partition { parent, bound: row.get(3) });
+        }
+    }
+    let define = |PublishedRelation { name, relation, .. }: &PublishedRelation| {
+        let columns = relation.columns.iter().map(|column| ColumnDefinition {
+            column: column.logged(&names),
+            exact: exact.get(&relation.id).and_then(|table| table.get(&column.name)).cloned().unwrap_or_default(),
+            create_type: create.get(&column.type_id).cloned().flatten(),
+        });
+        TableDefinition { name: name.clone(), columns: columns.collect(), partition: partitions.remove(&relation.id) }
+    };
+    Ok(tables.iter().map(define).collect())
+}

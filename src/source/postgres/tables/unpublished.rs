@@ -1,0 +1,58 @@
+//! What has become of tables that left the publication.
+
+use super::rules::TableRules;
+use crate::postgres::{Failure, Sql, quote};
+use crate::problem::{Kind, Server, command};
+use crate::record::table_name;
+use crate::source::tables::Absence;
+use std::collections::BTreeMap;
+
+/// Every table, and whether its rows are sent: under its own name, that of its root, or those of its partitions.
+const TABLES: &str = "
+    WITH published AS MATERIALIZED (SELECT relid FROM pg_catalog.pg_get_publication_tables($1)),
+    above AS MATERIALIZED (SELECT a.relid::oid FROM published p, pg_catalog.pg_partition_ancestors(p.relid) a)
+    SELECT n.nspname::text, c.relname::text, c.relpersistence = 'u',
+           c.oid IN (SELECT relid FROM published) OR c.oid IN (SELECT relid FROM above) OR c.relispartition AND EXISTS (
+               SELECT FROM pg_catalog.pg_partition_ancestors(c.oid) a WHERE a.relid::oid IN (SELECT relid FROM published)),
+           b.puballtables OR EXISTS (SELECT FROM pg_catalog.pg_publication_namespace s WHERE pnpubid = b.oid AND pnnspid = n.oid)
+    FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace, pg_catalog.pg_publication b
+    WHERE b.pubname = $1 AND c.oid >= 16384 AND c.relkind IN ('r', 'p') AND c.relpersistence <> 't'";
+
+/// One answer for each of these names.
+///
+/// # Errors
+/// The server's error.
+pub async fn absences(
+    sql: &mut Sql,
+    server: &Server,
+    publication: &str,
+    rules: &TableRules,
+    names: &[String],
+) -> Result<BTreeMap<String, Absence>, Failure> {
+    let mut found: BTreeMap<_, _> = names.iter().map(|name| (name.clone(), Absence::Dropped)).collect();
+    for row in sql.query(TABLES, &[&publication]).await? {
+        let (schema, table): (&str, &str) = (row.get(0), row.get(1));
+        let (is_unlogged, is_sent, is_covered): (bool, bool, bool) = (row.get(2), row.get(3), row.get(4));
+        let replicated = rules.name_of(schema, table);
+        let name = replicated.clone().unwrap_or_else(|| table_name(schema, table));
+        let Some(absence) = found.get_mut(&name) else { continue };
+        if replicated.is_none() || is_sent {
+            *absence = Absence::Intended;
+            continue;
+        }
+        let quoted = format!("{}.{}", quote(schema), quote(table));
+        let logged = is_unlogged.then(|| format!("ALTER TABLE {quoted} SET LOGGED;"));
+        let added = (!is_covered).then(|| format!("ALTER PUBLICATION {} ADD TABLE {quoted};", quote(publication)));
+        let message = format!("table {quoted} has left publication {publication:?}, so its changes are not replicated");
+        let problem = server
+            .problem(Kind::TableUnpublished, message)
+            .with_remedy(format!(
+                "if that is intended, say so with `{}`; otherwise publish it",
+                command("skip --table", &name)
+            ))
+            .with_sql(logged.into_iter().chain(added).collect::<Vec<_>>().join("\n"))
+            .of_table(name);
+        *absence = Absence::Unpublished(problem);
+    }
+    Ok(found)
+}

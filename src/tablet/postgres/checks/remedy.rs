@@ -1,0 +1,111 @@
+//! What a replica server needs so that it takes the rows which it has refused. The source has accepted them, so a constraint
+//! that refuses them here is one that the source does not have, or does not apply to them.
+
+use super::onward_publication;
+use crate::postgres::{Failure, Sql, quote};
+use crate::problem::{Kind, Problem};
+use crate::tablet::postgres::error::NO_ROW;
+use crate::tablet::postgres::tables::names::quoted;
+use crate::tablet::postgres::tables::shape::TableShape;
+use std::collections::BTreeSet;
+
+/// A constraint or unique index by its table and name, or the one of a partitioned table that it was inherited from: the
+/// statement that drops it, and its columns.
+const CONSTRAINT: &str = "
+    WITH RECURSIVE up(constraint_oid, index_oid, depth) AS (
+        SELECT (SELECT oid FROM pg_catalog.pg_constraint WHERE conrelid = $1::text::regclass AND conname = $2),
+               (SELECT indexrelid FROM pg_catalog.pg_index JOIN pg_catalog.pg_class c ON c.oid = indexrelid
+                WHERE indrelid = $1::text::regclass AND relname = $2), 0
+        UNION ALL
+        SELECT parent.oid, h.inhparent, depth + 1 FROM up
+        LEFT JOIN pg_catalog.pg_constraint k ON k.oid = constraint_oid
+        LEFT JOIN pg_catalog.pg_constraint parent ON parent.oid = k.conparentid OR k.contype = 'c' AND parent.conname = k.conname
+            AND parent.conrelid IN (SELECT inhparent FROM pg_catalog.pg_inherits WHERE inhrelid = k.conrelid)
+        LEFT JOIN pg_catalog.pg_inherits h ON h.inhrelid = index_oid
+        WHERE parent.oid IS NOT NULL OR h.inhparent IS NOT NULL)
+    SELECT CASE WHEN k.oid IS NOT NULL THEN pg_catalog.format('ALTER TABLE %I.%I DROP CONSTRAINT %I', n.nspname, c.relname, k.conname)
+                ELSE pg_catalog.format('DROP INDEX %I.%I', n.nspname, c.relname) END
+           || CASE WHEN EXISTS (SELECT FROM pg_catalog.pg_constraint WHERE contype = 'f' AND conindid = index_oid)
+                   THEN ' CASCADE;' ELSE ';' END,
+           ARRAY(SELECT attname::text FROM pg_catalog.pg_index i JOIN pg_catalog.pg_attribute ON attrelid = i.indrelid
+                 WHERE i.indexrelid = index_oid AND attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1]))
+    FROM up LEFT JOIN pg_catalog.pg_constraint k ON k.oid = constraint_oid
+    JOIN pg_catalog.pg_class c ON c.oid = coalesce(k.conrelid, index_oid) JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+    ORDER BY depth DESC LIMIT 1";
+
+/// Adds what can be told from the error and the catalog. The session must not be in a failed transaction.
+pub(crate) async fn advise(
+    sql: &mut Sql,
+    problem: Problem,
+    failure: &Failure,
+    shape: &TableShape,
+) -> Result<Problem, Failure> {
+    let (problem, table, origin) = (problem.of_table(&shape.schema.name), &shape.quoted, &failure.origin);
+    if let Some(fix) = onward_publication::remedy(sql, failure, table).await? {
+        return Ok(problem.with_remedy("a publication of this server's asks for it").with_sql(fix));
+    }
+    if let Some(constrained) = failure.table().filter(|_| !origin.constraint.is_empty())
+        && let Some(row) = sql.query(CONSTRAINT, &[&constrained, &origin.constraint]).await?.first()
+    {
+        let columns: BTreeSet<&str> = row.get::<_, Vec<&str>>(1).into_iter().collect();
+        let key: BTreeSet<&str> = shape.key.iter().map(|&place| &*shape.schema.columns[place].name).collect();
+        return Ok(match &*failure.code {
+            "23505" if shape.leaves_out => problem.with_remedy("a trigger or rule here may have given the row another key, or another table"),
+            "23505" if columns == key && !key.is_empty() => problem.with_remedy(
+                "another source server has a row with the same key, or had one before it was removed: delete one of the two at \
+                 its source, or the old one here",
+            ),
+            "23505" => problem
+                .with_remedy("that is not the source's key (any more): drop it, unless the other row is wrong")
+                .with_sql(row.get::<_, &str>(0)),
+            _ => problem.with_remedy("the source has accepted the row, so drop the constraint here").with_sql(row.get::<_, &str>(0)),
+        });
+    }
+    Ok(match &*failure.code {
+        "23502" if !origin.column.is_empty() => {
+            let root = shape.part_of.last().map_or_else(|| table.clone(), |root| quoted(root));
+            let fix = format!("ALTER TABLE {root} ALTER COLUMN {} DROP NOT NULL;", quote(&origin.column));
+            problem.with_remedy("the source has no value for that column").with_sql(fix)
+        }
+        "23514" if shape.parted && origin.constraint.is_empty() => {
+            let part = quoted(&format!("{}_default", shape.schema.name));
+            let fix = format!("CREATE TABLE {part} PARTITION OF {table} DEFAULT;");
+            problem.with_remedy("none of its partitions takes the row").with_sql(fix)
+        }
+        "22P02" if origin.routine == "record_in" => problem.with_remedy(
+            "a composite type has other attributes here; `untorn check --connect` prints the ALTER TYPE that it needs",
+        ),
+        "22P05" => {
+            problem.with_remedy("the encoding of this database lacks a character; one with ENCODING 'UTF8' has all")
+        }
+        NO_ROW => problem.with_remedy("put the row back"),
+        _ => problem,
+    })
+}
+
+/// The problem of a table that has rows before its first copy.
+pub(crate) async fn not_empty(sql: &mut Sql, quoted: &str, rows: &str) -> Result<Problem, Failure> {
+    let referenced =
+        "SELECT FROM pg_catalog.pg_constraint WHERE contype = 'f' AND confrelid = pg_catalog.to_regclass($1)";
+    let fix = match sql.query(referenced, &[&quoted]).await?.is_empty() {
+        true => format!("TRUNCATE {rows};"),
+        // The server refuses to truncate a table that a foreign key points at.
+        false => format!("BEGIN; SET LOCAL session_replication_role = replica; DELETE FROM {rows}; COMMIT;"),
+    };
+    let message = format!("table {quoted} holds rows already, and the initial copy brings all of them");
+    Ok(Problem::new(Kind::TableNotEmpty, message).with_sql(fix))
+}
+
+/// The privileges that the role lacks on these tables, as statements.
+pub(crate) async fn table_grants(sql: &mut Sql, tables: &[String]) -> Result<String, Failure> {
+    let query = "
+        WITH t AS (SELECT c.oid, n.oid AS schema, n.nspname, c.relname
+                   FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+                   WHERE n.nspname || '.' || c.relname = ANY ($1))
+        SELECT pg_catalog.format('GRANT USAGE ON SCHEMA %I TO %I;', nspname, current_user) FROM t
+        WHERE NOT pg_catalog.has_schema_privilege(schema, 'USAGE')
+        UNION SELECT pg_catalog.format('GRANT SELECT, INSERT, UPDATE, DELETE ON %I.%I TO %I;', nspname, relname, current_user)
+        FROM t, pg_catalog.unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) p WHERE NOT pg_catalog.has_table_privilege(t.oid, p)
+        ORDER BY 1";
+    Ok(sql.query(query, &[&tables]).await?.iter().map(|row| row.get::<_, &str>(0)).collect::<Vec<_>>().join("\n"))
+}

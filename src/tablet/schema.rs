@@ -1,0 +1,44 @@
+//! Comparing the tables of a replica server with those of the sources.
+
+use crate::postgres::definition::TableDefinition;
+use crate::problem::Problem;
+use crate::record::TableId;
+use async_trait::async_trait;
+
+/// A table as one source has it.
+#[derive(Clone, Copy)]
+pub struct ExpectedTable<'a> {
+    pub id: TableId,
+    pub definition: &'a TableDefinition,
+    /// Its copy is at the replica, so the table must be there, too.
+    pub is_copied: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Verdict {
+    /// The replica's table has the source's columns, and keeps their values.
+    Same,
+    /// It cannot be told before the table is copied.
+    Unknown,
+    /// It is the same now, but had a column that may have rounded values.
+    WasRounding,
+    Different(Problem),
+}
+
+#[async_trait]
+pub trait ReplicaSchema: Send + Sync {
+    /// Reads the catalog again if it has changed, and returns whether it has.
+    async fn refresh(&self) -> Result<bool, Problem>;
+
+    /// One verdict for each table, by the catalog of the last [`Self::refresh`]. Adds missing columns where that is wanted.
+    async fn compare(&self, tables: &[ExpectedTable<'_>]) -> Result<Vec<Verdict>, Problem>;
+
+    /// Stores the column types that were compared. Call it once every [`Verdict::WasRounding`] has been acted on.
+    async fn remember_types(&self) -> Result<(), Problem>;
+
+    /// The problem of a table that no source has any more, if the replica still has it.
+    async fn leftover(&self, table: &str) -> Result<Option<Problem>, Problem>;
+
+    /// For each server by name, the SQL after which a new data directory can copy to it.
+    fn reset_sql(&self) -> Vec<(String, String)>;
+}
