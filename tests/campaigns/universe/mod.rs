@@ -150,6 +150,8 @@ pub fn simulate<T>(seed: u64, life: impl Future<Output = T>) -> (T, Vec<String>)
     builder.enable_time().start_paused(true);
     #[cfg(tokio_unstable)]
     builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_be_bytes()));
+    #[cfg(not(tokio_unstable))]
+    let _ = seed;
     let runtime = builder.build().unwrap();
     let outcome = runtime.block_on(life);
     drop(runtime);
