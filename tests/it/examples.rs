@@ -1,16 +1,17 @@
 //! The examples run as they are written, and show what they say.
 
-use super::support::daemon::{built, free_port};
+use super::support::daemon::built;
+use super::support::process::free_ports;
 use std::process::Command;
 
 #[test]
 fn transfers_appear_as_a_whole() {
     // Its metrics have the port above.
-    let port = (0..100).map(|_| free_port()).find(|port| std::net::TcpListener::bind(("127.0.0.1", port + 1)).is_ok());
+    let port = free_ports(2);
     let ran = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/examples/quickstart.sh"))
         .args(["--seconds", "3"])
         .env("UNTORN", built())
-        .env("PORT", port.expect("two free ports").to_string())
+        .env("PORT", port.to_string())
         .output()
         .expect("it starts");
     let (said, errors) = (String::from_utf8_lossy(&ran.stdout), String::from_utf8_lossy(&ran.stderr));

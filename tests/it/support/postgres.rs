@@ -1,5 +1,6 @@
 //! Real PostgreSQL 15 servers in temporary folders.
 
+use super::daemon::PATIENCE;
 use super::process::free_port;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
@@ -12,6 +13,8 @@ use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
 /// How long a server may take to start; only a broken one takes as long.
 const START_DEADLINE: Duration = Duration::from_secs(60);
+/// How many ports a new server tries.
+const PORT_ATTEMPTS: u32 = 5;
 
 /// A cluster with one server. Dropping it kills the server and removes the folder.
 pub struct Postgres {
@@ -22,6 +25,9 @@ pub struct Postgres {
     /// The program `postgres`.
     program: PathBuf,
 }
+
+/// The only failure of a start that is tried again.
+struct PortInUse;
 
 /// A program that ends when it is dropped.
 pub struct Running(Child);
@@ -68,15 +74,26 @@ impl Postgres {
     }
 
     async fn start_in(folder: TempDir, program: PathBuf, settings: &[&str]) -> Self {
-        let port = free_port();
         let settings = settings.iter().map(|setting| (*setting).to_owned()).collect();
-        let mut postgres = Self { folder, port, settings, server: None, program };
-        postgres.start_server().await;
-        postgres
+        let mut postgres = Self { folder, port: 0, settings, server: None, program };
+        // Another program may take the port before the server binds it.
+        for _ in 0..PORT_ATTEMPTS {
+            postgres.port = free_port();
+            if postgres.try_start().await.is_ok() {
+                return postgres;
+            }
+            eprintln!("set-up: port {} is in use", postgres.port);
+        }
+        panic!("set-up failed: {PORT_ATTEMPTS} ports were in use\n{}", postgres.log());
     }
 
     /// Starts the server again after [`Self::stop`] or [`Self::kill`].
     pub async fn start_server(&mut self) {
+        let started = self.try_start().await;
+        assert!(started.is_ok(), "set-up failed: port {} is in use\n{}", self.port, self.log());
+    }
+
+    async fn try_start(&mut self) -> Result<(), PortInUse> {
         let data = self.folder.path().join("data");
         let mut command = as_server(Command::new(&self.program));
         command.arg("-D").arg(&data).arg("-p").arg(self.port.to_string());
@@ -88,10 +105,21 @@ impl Postgres {
         }
         let log = std::fs::File::create(self.folder.path().join("log")).expect("a log file");
         command.stdout(Stdio::null()).stderr(log).stdin(Stdio::null());
-        self.server = Some(command.spawn().expect("postgres starts"));
+        let process = self.server.insert(command.spawn().expect("postgres starts")).id();
         let deadline = Instant::now() + START_DEADLINE;
-        while let Err(error) = tokio_postgres::connect(&self.url("postgres"), NoTls).await {
-            assert!(Instant::now() < deadline, "the server does not start: {error}\n{}", self.log());
+        loop {
+            if let Some(status) = self.server.as_mut().and_then(|server| server.try_wait().expect("it is a child")) {
+                self.server = None;
+                // The server's messages are not translated: its cluster has the locale C.
+                let log = self.log();
+                assert!(log.contains("could not create any TCP/IP sockets"), "the server ended: {status}\n{log}");
+                return Err(PortInUse);
+            }
+            // Until it has bound the port, whatever answers there is another server.
+            if has_bound(&data, process) && tokio_postgres::connect(&self.url("postgres"), NoTls).await.is_ok() {
+                return Ok(());
+            }
+            assert!(Instant::now() < deadline, "set-up failed: the server does not start\n{}", self.log());
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -104,11 +132,8 @@ impl Postgres {
         backup.args(["-h", "127.0.0.1", "-U", "postgres", "-R", "-X", "stream", "-c", "fast", "-p"]);
         backup.arg(self.port.to_string()).arg("-D").arg(folder.path().join("data"));
         run(&mut backup);
-        let port = free_port();
-        let mut standby =
-            Self { folder, port, settings: self.settings.clone(), server: None, program: self.program.clone() };
-        standby.start_server().await;
-        standby
+        let settings: Vec<&str> = self.settings.iter().map(String::as_str).collect();
+        Self::start_in(folder, self.program.clone(), &settings).await
     }
 
     /// A base backup without WAL.
@@ -308,11 +333,29 @@ impl Postgres {
         self.execute("SELECT pg_reload_conf()").await;
     }
 
-    /// Sends a signal to the walsender of a slot.
+    /// Sends a signal to the walsender of a slot, once it has one.
     pub async fn signal_walsender(&self, slot: &str, signal: &str) {
-        let pid =
-            self.execute(&format!("SELECT active_pid FROM pg_replication_slots WHERE slot_name = '{slot}'")).await;
-        run(Command::new("kill").arg(format!("-{signal}")).arg(&pid[0]));
+        let pid = format!("SELECT active_pid FROM pg_replication_slots WHERE slot_name = '{slot}' AND active");
+        run(Command::new("kill").arg(format!("-{signal}")).arg(&self.until_rows(&pid).await[0]));
+    }
+
+    /// Drops a slot once it is inactive: a walsender outlives its client for a moment.
+    pub async fn drop_slot(&self, slot: &str) {
+        let inactive = format!("FROM pg_replication_slots WHERE slot_name = '{slot}' AND NOT active");
+        self.until_rows(&format!("SELECT pg_drop_replication_slot(slot_name) {inactive}")).await;
+    }
+
+    /// Repeats a query until it returns rows.
+    pub async fn until_rows(&self, sql: &str) -> Vec<String> {
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            let rows = self.execute(sql).await;
+            if !rows.is_empty() {
+                return rows;
+            }
+            assert!(Instant::now() < deadline, "never a row: {sql}");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
     }
 
     fn signal(&self, signal: &str) {
@@ -335,6 +378,13 @@ impl Drop for Postgres {
             let _ = server.wait();
         }
     }
+}
+
+/// Whether this postmaster listens on TCP: it then writes the address as the sixth line of its lock file.
+fn has_bound(data: &Path, postmaster: u32) -> bool {
+    let lock = std::fs::read_to_string(data.join("postmaster.pid")).unwrap_or_default();
+    let line = |index| lock.lines().nth(index).unwrap_or_default().trim();
+    line(0) == postmaster.to_string() && !line(5).is_empty()
 }
 
 /// A process's state and its parent, while it is there.

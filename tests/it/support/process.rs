@@ -1,28 +1,64 @@
 //! Processes of the built binary, which a test kills and starts again.
 
-use rand::Rng;
-use std::collections::BTreeSet;
+use rand::seq::SliceRandom;
 use std::fs::OpenOptions;
-use std::net::TcpListener;
+use std::net::UdpSocket;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Mutex;
 use std::time::Duration;
+use tokio::net::TcpSocket;
 use tokio::time::Instant;
 
 /// How long a process may take to end: no property, only a bound.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A port on 127.0.0.1 that nobody uses, below those that the kernel gives to outgoing connections: whoever tries to
-/// reach a killed server must not be given its port. Each is given once: who asked for it may not listen yet, or be killed.
+/// Below the ports that the kernel gives to outgoing connections: a client of a killed server must not be given its port.
+const PORTS: Range<u16> = 12_000..32_000;
+/// Ports are reserved in blocks, because each reservation takes a file descriptor.
+const BLOCK: u16 = 50;
+
+/// A port on 127.0.0.1 that nobody uses. Each is given once, among all test processes that run: whoever asked for it may
+/// not listen yet, or be killed and started again.
 pub fn free_port() -> u16 {
-    static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
+    free_ports(1)
+}
+
+/// The first of so many consecutive ports, each as [`free_port`] gives it.
+pub fn free_ports(count: u16) -> u16 {
+    static UNUSED: Mutex<Range<u16>> = Mutex::new(0..0);
+    assert!(count <= BLOCK);
+    let mut unused = UNUSED.lock().unwrap();
     loop {
-        let port = rand::rng().random_range(12_000..32_000);
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() && GIVEN.lock().unwrap().insert(port) {
-            return port;
+        if unused.len() < count.into() {
+            *unused = reserve_block();
+        }
+        let ports = unused.start..unused.start + count;
+        unused.start = ports.end;
+        if ports.clone().all(can_bind) {
+            return ports.start;
         }
     }
+}
+
+/// Reserves a block until this process ends. The lock is a UDP socket with the block's first number: it hinders no TCP
+/// server, holds against processes of every user, and leaves no file behind.
+fn reserve_block() -> Range<u16> {
+    let mut blocks: Vec<u16> = PORTS.step_by(BLOCK.into()).collect();
+    // Servers of a test process that was killed may still use the block that it had.
+    blocks.shuffle(&mut rand::rng());
+    let locked = blocks.into_iter().find_map(|first| Some((first, UdpSocket::bind(("127.0.0.1", first)).ok()?)));
+    let (first, lock) = locked.expect("set-up failed: all blocks of ports are reserved");
+    std::mem::forget(lock);
+    first..first + BLOCK
+}
+
+/// The probe does not listen: a child that another thread forks holds a copy of it until `exec`, and would keep the port.
+fn can_bind(port: u16) -> bool {
+    let probe = TcpSocket::new_v4().unwrap();
+    probe.set_reuseaddr(true).unwrap();
+    probe.bind(([127, 0, 0, 1], port).into()).is_ok()
 }
 
 /// A process of the binary with a configuration and a data folder of its own, both kept when it is killed.
