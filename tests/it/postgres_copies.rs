@@ -4,14 +4,16 @@
 use crate::postgres_e2e::{ACCOUNTS, BALANCE, Tellers, audit, bank};
 use crate::support::daemon::{Daemon, source_of};
 use crate::support::pace::breathe;
-use crate::support::postgres::Postgres;
+use crate::support::postgres::{Postgres, execute};
 use crate::support::tables::until_equal;
+use futures::future::join_all;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
+use tokio_postgres::Client;
 
 async fn on_all(servers: &[Postgres], sql: &str) {
     for server in servers {
@@ -19,16 +21,39 @@ async fn on_all(servers: &[Postgres], sql: &str) {
     }
 }
 
-/// Kills the daemon while a table is being copied, or a moment later, and starts it again.
-async fn kill_in_a_copy(daemon: &mut Daemon) {
-    daemon
-        .until_status("a table is copied again", |status| {
+/// Keeps copies from ending: their snapshot waits for every open transaction that has an id.
+pub(crate) struct HeldCopies(Vec<Client>);
+
+impl HeldCopies {
+    pub(crate) async fn at(servers: &[Postgres]) -> Self {
+        let sessions = join_all(servers.iter().map(Postgres::connect)).await;
+        for session in &sessions {
+            execute(session, "BEGIN; SELECT txid_current()").await;
+        }
+        Self(sessions)
+    }
+
+    async fn release(self) {
+        for session in &self.0 {
+            execute(session, "ROLLBACK").await;
+        }
+    }
+
+    /// Kills the daemon while a copy is held, and once more while that copy runs, or a moment later. Starts it again.
+    pub(crate) async fn kill_in_the_copy(self, daemon: &mut Daemon) {
+        let copying = |status: &Value| {
             let streams = status["streams"].as_array().unwrap();
             streams.iter().any(|stream| stream["copy"]["state"] != "done")
-        })
-        .await;
-    daemon.kill();
-    daemon.start();
+        };
+        daemon.until_status("a table is copied again", copying).await;
+        daemon.kill();
+        daemon.start();
+        daemon.until_status("the copy is still due after the kill", copying).await;
+        self.release().await;
+        sleep(Duration::from_millis(rand::random_range(0..500))).await;
+        daemon.kill();
+        daemon.start();
+    }
 }
 
 /// What `scan` shows of the accounts: how many, and their sum.
@@ -51,8 +76,9 @@ async fn tables_and_servers_come_and_go_while_money_moves() {
 
     // A populated table is added, on one server after the other, and the daemon is killed meanwhile.
     for server in old {
+        let held = HeldCopies::at(std::slice::from_ref(server)).await;
         server.execute("ALTER PUBLICATION untorn ADD TABLE filler").await;
-        kill_in_a_copy(&mut daemon).await;
+        held.kill_in_the_copy(&mut daemon).await;
         server
             .execute("UPDATE filler SET body = 'changed' WHERE id % 7 = 0; DELETE FROM filler WHERE id % 11 = 0")
             .await;
@@ -62,10 +88,11 @@ async fn tables_and_servers_come_and_go_while_money_moves() {
 
     // What is shown is copied again; the rest goes on, and every scan is whole.
     let safe = daemon.safe_time();
+    let held = HeldCopies::at(old).await;
     let asked = daemon.ask(&["recopy", "--table", "public.accounts", "--format", "json"]);
     assert_eq!(String::from_utf8_lossy(&asked.stdout).lines().count(), 2, "{asked:?}");
     assert!(!daemon.ask(&["recopy", "--tablet", "nowhere"]).status.success());
-    kill_in_a_copy(&mut daemon).await;
+    held.kill_in_the_copy(&mut daemon).await;
     daemon.until_ready().await;
     assert!(audit(&daemon, old.len()) > 0);
     assert!(daemon.safe_time().parse::<u64>().unwrap() > safe.parse::<u64>().unwrap());
@@ -74,9 +101,10 @@ async fn tables_and_servers_come_and_go_while_money_moves() {
     // A column with a default, which no stream says of the rows that are there, and a new name for the table.
     on_all(old, "ALTER TABLE filler ADD COLUMN note text NOT NULL DEFAULT 'as ever'").await;
     until_equal(&daemon, old, "public.filler").await;
+    let held = HeldCopies::at(&old[..1]).await;
     old[0].execute("ALTER TABLE filler RENAME TO stuffing").await;
     old[0].execute("UPDATE stuffing SET body = 'renamed' WHERE id % 13 = 0").await;
-    kill_in_a_copy(&mut daemon).await;
+    held.kill_in_the_copy(&mut daemon).await;
     until_equal(&daemon, &old[..1], "public.stuffing").await;
     old[1].execute("ALTER TABLE filler RENAME TO stuffing").await;
     until_equal(&daemon, old, "public.stuffing").await;
@@ -115,25 +143,32 @@ async fn tables_and_servers_come_and_go_while_money_moves() {
 
     // A slot is lost while money goes on moving: its stream stops and says the way back. On it no scan lacks its part.
     daemon.kill();
-    while servers[1].execute("SELECT count(*) FROM pg_replication_slots").await != ["0"] {
-        servers[1]
-            .execute("SELECT pg_drop_replication_slot('shard_b') FROM pg_replication_slots WHERE NOT active")
-            .await;
-    }
+    servers[1].drop_slot("shard_b").await;
     daemon.start();
     let of_b = |status: &Value| status["streams"].as_array().unwrap()[1].clone();
     let stopped = daemon.until_status("the stream stops by name", |status| of_b(status)["state"] == "stopped").await;
     assert!(of_b(&stopped)["cause"].as_str().unwrap().contains("untorn recopy --server shard-b"), "{stopped}");
     sleep(Duration::from_millis(500)).await;
+    let held = HeldCopies::at(&servers[1..2]).await;
     assert!(daemon.ask(&["recopy", "--tablet", "shard-b"]).status.success());
+    let before: u64 = daemon.safe_time().parse().unwrap();
     let safe_times = std::sync::Mutex::new(BTreeSet::new());
-    let status = |status: &Value| {
+    let look = |status: &Value| {
         audit(&daemon, servers.len());
         safe_times.lock().unwrap().extend(status["safe_time"].as_str().map(str::to_owned));
+    };
+    let has_advanced = |status: &Value| {
+        look(status);
+        status["safe_time"].as_str().is_some_and(|time| time.parse::<u64>().unwrap() > before)
+    };
+    daemon.until_status("safe time passes without the server", has_advanced).await;
+    held.release().await;
+    let all_run = |status: &Value| {
+        look(status);
         let all = status["streams"].as_array().unwrap();
         all.iter().all(|stream| stream["state"] == "running" && stream["cause"].is_null())
     };
-    daemon.until_status("the stream takes part again", status).await;
+    daemon.until_status("the stream takes part again", all_run).await;
     // Nor does one at a time that is past: without that part it is refused, and says so.
     let safe_times = safe_times.into_inner().unwrap();
     let refused = |time: &&String| match daemon.scan("public.accounts", time, "csv") {

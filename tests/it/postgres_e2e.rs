@@ -172,7 +172,8 @@ pub(crate) fn audit(daemon: &Daemon, servers: usize) -> u64 {
 async fn money_moves_between_servers_and_no_scan_is_torn() {
     let bank = bank(3, 20_000).await;
     let tellers = Tellers::start(&bank, 2);
-    let mut daemon = Daemon::new(&source_of(&bank));
+    // The copy is throttled until it has been killed often enough.
+    let mut daemon = Daemon::new(&source_of(&bank).replacen('\n', "\ncopy_rate = \"256KiB\"\n", 1));
     let mut rng = SmallRng::seed_from_u64(7);
 
     for kill in 0..5 {
@@ -187,6 +188,7 @@ async fn money_moves_between_servers_and_no_scan_is_torn() {
         audit(&daemon, bank.len());
         daemon.kill();
     }
+    daemon.reconfigure(&source_of(&bank));
     daemon.start();
     daemon.until_ready().await;
     assert_eq!(audit(&daemon, bank.len()), 4);

@@ -1,6 +1,7 @@
 //! Tables and servers that are added, and tables that are copied again, while people read a PostgreSQL replica: at no moment
 //! do they see a part of a copy, or a transaction by half because of one.
 
+use crate::postgres_copies::HeldCopies;
 use crate::postgres_e2e::{ACCOUNTS, BALANCE, Tellers, bank};
 use crate::replica_postgres::{Auditor, empty_bank, into, until_equal};
 use crate::support::daemon::{Daemon, json_lines};
@@ -44,16 +45,6 @@ impl Watcher {
     }
 }
 
-async fn kill_in_a_copy(daemon: &mut Daemon) {
-    let copying = |status: &serde_json::Value| {
-        let streams = status["streams"].as_array().unwrap();
-        streams.iter().any(|stream| stream["copy"]["state"] != "done")
-    };
-    daemon.until_status("a table is copied", copying).await;
-    daemon.kill();
-    daemon.start();
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn copies_take_their_place_at_one_moment_while_people_read() {
     let servers = bank(3, 3_000).await;
@@ -70,8 +61,9 @@ async fn copies_take_their_place_at_one_moment_while_people_read() {
 
     // A populated table that both servers have is added at one after the other.
     for (number, server) in old.iter().enumerate() {
+        let held = HeldCopies::at(std::slice::from_ref(server)).await;
         server.execute("ALTER PUBLICATION untorn ADD TABLE filler").await;
-        kill_in_a_copy(&mut daemon).await;
+        held.kill_in_the_copy(&mut daemon).await;
         server.execute("UPDATE filler SET body = 'changed' WHERE id % 7 = 0").await;
         server.execute("DELETE FROM filler WHERE id % 11 = 0").await;
         until_equal(&daemon, &replica, &old[..=number], &["filler"]).await;
@@ -115,10 +107,11 @@ async fn copies_take_their_place_at_one_moment_while_people_read() {
     assert!(!verified.status.success() && found == all, "{verified:?}");
     let whole = Watcher::start(&replica, "SELECT count(*) FROM notes", |count| count == "4000").await;
     for round in 0..3 {
+        let held = if round == 1 { Some(HeldCopies::at(&old[..1]).await) } else { None };
         let asked = daemon.ask(&["recopy", "--table", "public.notes"]);
         assert!(asked.status.success(), "{asked:?}");
-        if round == 1 {
-            kill_in_a_copy(&mut daemon).await;
+        if let Some(held) = held {
+            held.kill_in_the_copy(&mut daemon).await;
             daemon.until_ready().await;
         }
         for update in 0..10 {
@@ -134,10 +127,11 @@ async fn copies_take_their_place_at_one_moment_while_people_read() {
     // Where several servers have the table, all of it is replaced at one moment, whoever is asked for: money goes on moving.
     replica.execute("INSERT INTO filler VALUES (-1, 'nobody')").await;
     for asked in [["--tablet", "shard-a"], ["--table", "public.accounts"]] {
+        let held = HeldCopies::at(old).await;
         let asked = daemon.ask(&["recopy", asked[0], asked[1], "--format", "json"]);
         let of_b = |line: &serde_json::Value| line["tablet"] == "shard-b" && line["table"] == "public.accounts";
         assert!(json_lines(&asked).iter().any(of_b), "{asked:?}");
-        kill_in_a_copy(&mut daemon).await;
+        held.kill_in_the_copy(&mut daemon).await;
         daemon.until_ready().await;
     }
     until_equal(&daemon, &replica, old, &["filler"]).await;
