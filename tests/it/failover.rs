@@ -81,10 +81,7 @@ async fn a_promoted_standby_with_the_slot_goes_on_and_its_loss_stops_the_stream_
     daemon.start();
     until_replicated(&daemon, 5).await;
     daemon.kill();
-    standby.execute("SELECT pg_drop_replication_slot('shard_a') FROM pg_replication_slots WHERE NOT active").await;
-    while standby.execute("SELECT count(*) FROM pg_replication_slots").await != ["0"] {
-        standby.execute("SELECT pg_drop_replication_slot('shard_a') FROM pg_replication_slots WHERE NOT active").await;
-    }
+    standby.drop_slot("shard_a").await;
     daemon.start();
     let cause = until_stopped(&daemon).await;
     assert!(cause.contains("slot \"shard_a\" is gone") && cause.contains("untorn recopy --server shard-a"), "{cause}");

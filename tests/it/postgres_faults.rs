@@ -83,7 +83,7 @@ async fn a_slot_that_is_gone_stops_the_stream() {
     daemon.start();
     daemon.until_ready().await;
     assert!(daemon.terminate().success());
-    server.execute("SELECT pg_drop_replication_slot('shard_a')").await;
+    server.drop_slot("shard_a").await;
     daemon.start();
     until_cause(&daemon, "stopped", &["slot \"shard_a\" is gone", "copy this source server again"]).await;
 }

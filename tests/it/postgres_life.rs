@@ -217,10 +217,7 @@ impl Installation {
 
     async fn a_slot_is_dropped(&mut self) {
         self.daemon.kill();
-        let drop = "SELECT pg_drop_replication_slot('shard_c') FROM pg_replication_slots WHERE NOT active";
-        while self.servers[2].execute("SELECT count(*) FROM pg_replication_slots").await != ["0"] {
-            self.servers[2].execute(drop).await;
-        }
+        self.servers[2].drop_slot("shard_c").await;
         self.daemon.start();
         self.until_stopped(2, "is gone").await;
         assert!(self.daemon.ask(&["recopy", "--tablet", "shard-c"]).status.success());

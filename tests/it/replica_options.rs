@@ -268,7 +268,7 @@ async fn what_the_role_may_not_make_is_listed_and_a_slot_that_is_gone_is_missed(
     until_equal(&daemon, &replica, &servers, &["prices", "late"]).await;
 
     assert!(daemon.terminate().success(), "{}", daemon.log());
-    source.execute("SELECT pg_drop_replication_slot('shard_a')").await;
+    source.drop_slot("shard_a").await;
     let told = checked(&daemon);
     assert!(told.contains("slot \"shard_a\" is gone, and the replica shows transactions of \"shard-a\""), "{told}");
 }

@@ -127,13 +127,10 @@ async fn a_data_folder_that_is_older_than_its_slot_stops_by_name() {
     };
     copy(&daemon.data(), &backup);
     daemon.start();
-    let confirmed = "SELECT confirmed_flush_lsn FROM pg_replication_slots";
-    let before = shards[0].execute(confirmed).await;
+    let before = shards[0].execute("SELECT pg_current_wal_insert_lsn()").await.remove(0);
     shards[0].execute("INSERT INTO t VALUES (2)").await;
     until_equal(&daemon, &shards, "public.t").await;
-    while shards[0].execute(confirmed).await == before {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    shards[0].until_rows(&format!("SELECT FROM pg_replication_slots WHERE confirmed_flush_lsn > '{before}'")).await;
     assert!(daemon.terminate().success());
     let newest = daemon.data().with_extension("newest");
     std::fs::rename(daemon.data(), &newest).unwrap();

@@ -100,7 +100,7 @@ async fn managed_services_and_slots_of_others_are_taken_as_they_are() {
     assert!(daemon.ask(&["retry"]).status.success());
     until_rows(&daemon, "1").await;
     daemon.kill();
-    server.execute("SELECT pg_drop_replication_slot('shard_a')").await;
+    server.drop_slot("shard_a").await;
     server.execute("SELECT pg_create_logical_replication_slot('shard_a', 'pgoutput')").await;
     daemon.start();
     until_stopped(&daemon, "is another one than untorn made, without two-phase").await;
