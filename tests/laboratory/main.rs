@@ -5,6 +5,7 @@
 
 mod damage;
 mod kill;
+mod life;
 mod network;
 mod oracle;
 mod power;
@@ -47,6 +48,7 @@ const CAMPAIGNS: &[Campaign] = &[
     ("damage", damage::run),
     ("io", syscalls::io),
     ("kill", kill::run),
+    ("life", life::run),
     ("network", network::run),
     ("power", power::run),
     ("schemas", schemas::run),

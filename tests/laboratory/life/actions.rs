@@ -1,0 +1,168 @@
+//! Carries out a single action, and writes it into the script.
+
+use super::super::support::postgres::execute;
+use super::failure::{Failure, Kind};
+use super::schedule::{Action, On};
+use super::source::Source;
+use super::untorn::State;
+use super::world::{REPLICA, World, sessions};
+use std::time::Duration;
+use tokio_postgres::error::SqlState;
+
+/// The most sources at a time.
+const MAX_SOURCES: usize = 3;
+
+impl World {
+    pub async fn act(&mut self, action: &Action) -> Result<(), Failure> {
+        self.require_alive()?;
+        match action {
+            Action::Migrate(on, sql) => self.at_sources(*on, sql, true).await?,
+            Action::Write(on, sql) => self.at_sources(*on, sql, false).await?,
+            Action::AtReplica(sql) => self.at_replica(sql).await?,
+            Action::Wait(milliseconds) => {
+                self.note(format!("wait {milliseconds} ms"));
+                tokio::time::sleep(Duration::from_millis(*milliseconds)).await;
+            }
+            Action::Command(line) => self.command(line),
+            Action::Repair(table) => self.repair(table).await?,
+            Action::Stop => self.stop().await,
+            Action::Kill => {
+                self.note("untorn gets SIGKILL");
+                self.untorn.kill();
+            }
+            Action::Freeze => {
+                self.note("untorn gets SIGSTOP");
+                self.untorn.freeze();
+            }
+            Action::LockReplica => {
+                self.note("replica: BEGIN; LOCK accounts");
+                let session = self.replica.as_ref().expect("a PostgreSQL replica").connect().await;
+                // Without the lock the life is only less eventful.
+                let locked = session.batch_execute("BEGIN; SET lock_timeout = '10s'; LOCK accounts").await;
+                self.lock = locked.is_ok().then_some(session);
+            }
+            Action::Resume => self.resume().await,
+            Action::CrashReplica => {
+                self.note("replica: crashes, and starts again");
+                let replica = self.replica.as_mut().expect("a PostgreSQL replica");
+                replica.kill();
+                replica.start_server().await;
+            }
+            Action::Crash(source) => self.restart(*source, "crashes, and starts again", Source::crash).await,
+            Action::TakeImage(source) => self.restart(*source, "an image is taken", Source::take_image).await,
+            Action::Restore(source) => self.restart(*source, "is restored from the image", Source::restore).await,
+            Action::Promote(source) => self.restart(*source, "fails over to a new timeline", Source::promote).await,
+            Action::DropSlot(source) => {
+                let source = &self.sources[source % self.sources.len()];
+                let outcome = if source.drop_slot().await { "is dropped" } else { "could not be dropped" };
+                self.note(format!("{}: the slot {outcome}", source.name));
+            }
+            Action::AddServer => self.add_server().await,
+            Action::RemoveServer(source) => self.remove_server(*source).await,
+            Action::Finish | Action::Checkpoint => unreachable!("the player knows the open events"),
+        }
+        Ok(())
+    }
+
+    pub async fn at_sources(&mut self, on: On, sql: &str, is_migration: bool) -> Result<(), Failure> {
+        let chosen = self.chosen(on);
+        let names: Vec<&str> = chosen.iter().map(|index| self.sources[*index].name.as_str()).collect();
+        self.note(format!("{}: {sql}", names.join(", ")));
+        for index in chosen {
+            if self.run_sql(Some(index), sql).await? && is_migration {
+                self.sources[index].migrations.push(sql.to_owned());
+            }
+        }
+        Ok(())
+    }
+
+    async fn at_replica(&mut self, sql: &str) -> Result<(), Failure> {
+        if self.replica.is_some() {
+            self.note(format!("{REPLICA}: {sql}"));
+            self.run_sql(None, sql).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs statements at a source, or else at the replica, and answers whether the server took them. It may refuse them
+    /// because of an earlier event.
+    async fn run_sql(&mut self, source: Option<usize>, sql: &str) -> Result<bool, Failure> {
+        for lock_timeout in ["2s", "60s"] {
+            let (name, server) = match source {
+                Some(index) => (self.sources[index].name.as_str(), &self.sources[index].server),
+                None => (REPLICA, self.replica.as_ref().expect("a PostgreSQL replica")),
+            };
+            let session = server.connect().await;
+            execute(&session, &format!("SET lock_timeout = '{lock_timeout}'")).await;
+            let Err(error) = session.batch_execute(sql).await else { return Ok(true) };
+            let error = error.as_db_error().unwrap_or_else(|| panic!("{sql}: {error:?}"));
+            if ![SqlState::LOCK_NOT_AVAILABLE, SqlState::T_R_DEADLOCK_DETECTED].contains(error.code()) {
+                self.note(format!("  -- {name} refuses: {}", error.message()));
+                self.count("refused_by_a_server");
+                return Ok(false);
+            }
+            // An untorn that is held up keeps its locks.
+            if self.untorn.state() != State::Down {
+                self.resume().await;
+            }
+        }
+        Err(self.failure(Kind::Blocked, sql.to_owned()))
+    }
+
+    fn command(&mut self, line: &str) {
+        if self.untorn.state() == State::Running {
+            let refusal = self.untorn.ask(line).err().map(|error| format!("  -- refused: {error}"));
+            self.note(format!("untorn {line}{}", refusal.unwrap_or_default()));
+        }
+    }
+
+    async fn repair(&mut self, table: &str) -> Result<(), Failure> {
+        self.at_replica(&format!("DELETE FROM {table} WHERE id = (SELECT min(id) FROM {table})")).await?;
+        let line = format!("recopy --table public.{table}");
+        self.note(format!("untorn {line}"));
+        self.untorn.ask(&line).map(drop).map_err(|error| self.failure(Kind::RemedyFailed, error))
+    }
+
+    /// Does something that ends a source's sessions.
+    async fn restart(&mut self, source: usize, what: &str, change: impl AsyncFnOnce(&mut Source)) {
+        let index = source % self.sources.len();
+        self.note(format!("{}: {what}", self.sources[index].name));
+        let mut load = self.load.pause().await;
+        change(&mut self.sources[index]).await;
+        *load = sessions(&self.sources).await;
+    }
+
+    async fn add_server(&mut self) {
+        if self.sources.len() == MAX_SOURCES {
+            return;
+        }
+        let number = (self.sources.len() + self.removed.len() + 1) as u64;
+        let source = Source::start(number, &self.sources[0].dump_schema(), self.setup.publication).await;
+        self.stop().await;
+        self.note(format!("{}: is added, with the schema of {}", source.name, self.sources[0].name));
+        self.sources.push(source);
+        self.reconfigure().await;
+    }
+
+    /// By the steps in docs/operations.md.
+    async fn remove_server(&mut self, source: usize) {
+        if self.sources.len() == 1 {
+            return;
+        }
+        self.stop().await;
+        let source = self.sources.remove(source % self.sources.len());
+        let line = format!("source drop --config FILE --server {}", source.name);
+        let refusal = self.untorn.ask(&line).err().map(|error| format!("  -- refused: {error}"));
+        self.note(format!("untorn {line}{}", refusal.unwrap_or_default()));
+        self.note(format!("{}: is removed", source.name));
+        self.removed.push(source.number);
+        self.reconfigure().await;
+    }
+
+    /// Tells the load and untorn of a change of the sources.
+    async fn reconfigure(&mut self) {
+        *self.load.pause().await = sessions(&self.sources).await;
+        self.configure();
+        self.resume().await;
+    }
+}

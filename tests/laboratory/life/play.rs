@@ -1,0 +1,87 @@
+//! Plays a schedule on new servers.
+
+use super::super::trial::Counts;
+use super::checkpoint::{Checkpoints, Timeouts};
+use super::failure::Failure;
+use super::schedule::{Action, Event, Schedule};
+use super::world::World;
+
+pub struct Outcome {
+    pub failure: Option<Failure>,
+    /// What was done, a line for each action and remedy.
+    pub script: Vec<String>,
+    pub counts: Counts,
+}
+
+pub async fn play(schedule: &Schedule, timeouts: Timeouts, trace: bool) -> Outcome {
+    let world = World::start(schedule.setup, trace).await;
+    let mut player = Player { world, open: Vec::new(), checkpoints: Checkpoints::new(timeouts) };
+    let failure = Box::pin(player.play(&schedule.events)).await.err().or(player.checkpoints.green_too_early);
+    let World { script, mut counts, load, .. } = player.world;
+    counts.insert("transfers", load.transfers());
+    Outcome { failure, script, counts }
+}
+
+struct Player<'a> {
+    world: World,
+    /// Events whose second half is still to come.
+    open: Vec<&'a Event>,
+    checkpoints: Checkpoints,
+}
+
+impl<'a> Player<'a> {
+    async fn play(&mut self, events: &'a [Event]) -> Result<(), Failure> {
+        let mut started = false;
+        for (index, event) in events.iter().enumerate() {
+            self.world.event = index;
+            if !started && !event.early {
+                started = true;
+                self.checkpoint().await?;
+            }
+            self.begin(event).await?;
+        }
+        self.world.event = events.len();
+        self.checkpoint().await
+    }
+
+    async fn begin(&mut self, event: &'a Event) -> Result<(), Failure> {
+        if let Some(index) = self.open.iter().position(|open| open.subject == event.subject) {
+            let open = self.open.remove(index);
+            self.complete(open).await?;
+        }
+        if !event.is_checkpoint() {
+            self.world.count(event.kind);
+        }
+        for action in &event.now {
+            match action {
+                Action::Finish => self.finish().await?,
+                Action::Checkpoint => self.checkpoint().await?,
+                action => self.world.act(action).await?,
+            }
+        }
+        if !event.later.is_empty() {
+            self.open.push(event);
+        }
+        Ok(())
+    }
+
+    async fn complete(&mut self, event: &Event) -> Result<(), Failure> {
+        for action in &event.later {
+            self.world.act(action).await?;
+        }
+        Ok(())
+    }
+
+    async fn finish(&mut self) -> Result<(), Failure> {
+        while let Some(event) = self.open.pop() {
+            self.complete(event).await?;
+        }
+        Ok(())
+    }
+
+    async fn checkpoint(&mut self) -> Result<(), Failure> {
+        self.finish().await?;
+        self.world.resume().await;
+        self.checkpoints.pass(&mut self.world).await
+    }
+}

@@ -1,0 +1,153 @@
+//! What a seed decides: the installation, and the events of its life.
+//!
+//! Any selection of a schedule's events is a fair schedule too, so shrinking only needs to leave events out.
+
+use super::events::{self, Draw};
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+use std::fmt::{Display, Formatter};
+
+/// Rounds of a life. Each ends with a checkpoint.
+const ROUNDS: usize = 4;
+/// The most events of a round, beside those that hold untorn up.
+const AT_ONCE: usize = 4;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Replica {
+    Embedded,
+    /// Stops at missing tables and columns, which is the default.
+    Postgres,
+    /// Creates missing tables, and adds missing columns.
+    PostgresCreating,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Publication {
+    ForTable,
+    ForAllTables,
+    ForSchema,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Setup {
+    pub replica: Replica,
+    pub publication: Publication,
+}
+
+/// Which sources. A number counts round the sources that exist at the time.
+#[derive(Clone, Copy, Debug)]
+pub enum On {
+    All,
+    One(usize),
+    AllBut(usize),
+}
+
+#[derive(Clone, Debug)]
+pub enum Action {
+    /// Statements in one transaction. They are run again on a source that loses them in a restore.
+    Migrate(On, String),
+    /// The same, but a restore loses them for good.
+    Write(On, String),
+    /// Statements at a PostgreSQL replica.
+    AtReplica(String),
+    Wait(u64),
+    /// An operator's command, which untorn may refuse.
+    Command(String),
+    /// Deletes a row of this table at a PostgreSQL replica, and asks for a new copy.
+    Repair(String),
+    Stop,
+    Kill,
+    Freeze,
+    LockReplica,
+    /// Undoes the four above.
+    Resume,
+    Crash(usize),
+    CrashReplica,
+    TakeImage(usize),
+    Restore(usize),
+    Promote(usize),
+    DropSlot(usize),
+    AddServer,
+    RemoveServer(usize),
+    /// Runs the second halves of all open events, the latest first.
+    Finish,
+    Checkpoint,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Event {
+    pub kind: &'static str,
+    /// Usually a table. An open event of the same subject is finished first, or the sources would end with different schemas.
+    pub subject: String,
+    pub now: Vec<Action>,
+    /// Its second half. Until then the event is open, and others happen.
+    pub later: Vec<Action>,
+    /// It happens before untorn's first start.
+    pub early: bool,
+}
+
+#[derive(Clone, Debug)]
+pub struct Schedule {
+    pub setup: Setup,
+    /// A checkpoint follows the last one.
+    pub events: Vec<Event>,
+}
+
+impl Schedule {
+    /// With `only`, each round has one event of that kind.
+    pub fn draw(seed: u64, only: Option<&str>) -> Self {
+        let mut rng = SmallRng::seed_from_u64(seed);
+        // By turns, so that a few lives cover all.
+        let replica = [Replica::Embedded, Replica::Postgres, Replica::PostgresCreating][(seed % 3) as usize];
+        let publications = [Publication::ForTable, Publication::ForAllTables, Publication::ForSchema];
+        let setup = Setup { replica, publication: publications[((seed + seed / 3) % 3) as usize] };
+        let mut events = Vec::new();
+        let mut draw = Draw::new(SmallRng::seed_from_u64(rng.random()), setup);
+        if rng.random_bool(0.5) {
+            events.extend(draw.early(only));
+        }
+        for round in 0..ROUNDS {
+            if round > 0 {
+                events.push(Event::simple("checkpoint", Action::Checkpoint));
+            }
+            let count = if only.is_some() { 1 } else { rng.random_range(1..=AT_ONCE) };
+            let mut group: Vec<Event> = (0..count).map(|_| draw.event(only)).collect();
+            let mut extras = Vec::new();
+            if rng.random_bool(0.6) {
+                extras.push(draw.hold());
+            }
+            if rng.random_bool(0.4) {
+                extras.push(Event::simple("wait", Action::Wait(rng.random_range(200..3_000))));
+            }
+            if rng.random_bool(0.3) {
+                extras.push(Event::simple("finish", Action::Finish));
+            }
+            for extra in extras {
+                group.insert(rng.random_range(0..=group.len()), extra);
+            }
+            events.extend(group);
+        }
+        Self { setup, events }
+    }
+}
+
+impl Event {
+    fn simple(kind: &'static str, action: Action) -> Self {
+        Self { kind, now: vec![action], ..Self::default() }
+    }
+
+    pub fn is_checkpoint(&self) -> bool {
+        matches!(self.now[..], [Action::Checkpoint])
+    }
+}
+
+impl Display for Schedule {
+    fn fmt(&self, to: &mut Formatter<'_>) -> std::fmt::Result {
+        let name = |event: &Event| match event.subject.as_str() {
+            "" | events::UNTORN => event.kind.to_owned(),
+            subject => format!("{}({subject})", event.kind),
+        };
+        let names: Vec<String> = self.events.iter().map(name).collect();
+        write!(to, "{:?}, {:?}: {}", self.setup.replica, self.setup.publication, names.join(", "))
+    }
+}

@@ -1,0 +1,42 @@
+//! Makes a failing schedule shorter, by playing it again with fewer events.
+
+use super::checkpoint::Timeouts;
+use super::failure::Failure;
+use super::play::{Outcome, play};
+use super::schedule::{Event, Schedule};
+
+/// The most lives that are played for one failure.
+const MAX_TRIES: u32 = 20;
+
+/// The shortest schedule found that fails in the same way, and its outcome under the full timeouts.
+pub async fn shrink(schedule: &Schedule, failure: &Failure) -> Option<(Schedule, Outcome)> {
+    let with = |events: &[Event]| Schedule { setup: schedule.setup, events: events.to_vec() };
+    let fails_alike = |outcome: &Outcome| outcome.failure.as_ref().is_some_and(|found| found.kind == failure.kind);
+    let mut tries = 0;
+    let mut fails = async |events: &[Event]| {
+        tries += 1;
+        tries <= MAX_TRIES && fails_alike(&play(&with(events), Timeouts::SHORT, false).await)
+    };
+
+    let mut events = schedule.events[..schedule.events.len().min(failure.event + 1)].to_vec();
+    // The final checkpoint is implied.
+    events.pop_if(|event| event.is_checkpoint());
+    // Both sides were equal at the checkpoint before, so the last round is usually enough.
+    if let Some(last) = events.iter().rposition(Event::is_checkpoint)
+        && fails(&events[last + 1..]).await
+    {
+        events.drain(..=last);
+    }
+    let mut size = events.len() / 2;
+    while size > 0 {
+        let mut from = 0;
+        while from < events.len() && size < events.len() {
+            let less = [&events[..from], &events[events.len().min(from + size)..]].concat();
+            if fails(&less).await { events = less } else { from += size }
+        }
+        size /= 2;
+    }
+    let short = with(&events);
+    let outcome = play(&short, Timeouts::FULL, false).await;
+    fails_alike(&outcome).then_some((short, outcome))
+}

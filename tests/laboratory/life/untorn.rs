@@ -1,0 +1,109 @@
+//! The program under test: its daemon, and its commands.
+
+use super::super::support::daemon::{Daemon, built};
+use super::super::support::postgres::Postgres;
+use super::super::support::remedy;
+use serde_json::Value;
+use std::path::PathBuf;
+use std::process::{Command, ExitStatus};
+
+/// Names another build than the one beside the campaign.
+const PROGRAM: &str = "UNTORN_PROGRAM";
+/// Bounds a command that hangs.
+const COMMAND_TIMEOUT: &str = "60s";
+/// Lines of the log that are shown with a failure.
+const LOG_LINES: usize = 15;
+
+#[derive(Clone, Copy, PartialEq)]
+pub enum State {
+    Down,
+    Running,
+    Frozen,
+}
+
+pub struct Untorn {
+    program: PathBuf,
+    daemon: Daemon,
+    state: State,
+}
+
+impl Untorn {
+    /// It is not started.
+    pub fn new(sections: &str) -> Self {
+        let program = std::env::var_os(PROGRAM).map_or_else(built, PathBuf::from);
+        Self { program, daemon: Daemon::new(sections), state: State::Down }
+    }
+
+    pub fn state(&self) -> State {
+        self.state
+    }
+
+    pub fn reconfigure(&self, sections: &str) {
+        self.daemon.reconfigure(sections);
+    }
+
+    /// Starts it, or lets it continue.
+    pub fn resume(&mut self) {
+        match std::mem::replace(&mut self.state, State::Running) {
+            State::Down => remedy::start(&self.program, &mut self.daemon),
+            State::Frozen => self.daemon.signal("CONT"),
+            State::Running => {}
+        }
+    }
+
+    pub fn freeze(&mut self) {
+        if self.state == State::Running {
+            self.daemon.signal("STOP");
+            self.state = State::Frozen;
+        }
+    }
+
+    pub fn stop(&mut self) {
+        if self.state != State::Down {
+            self.resume();
+            self.daemon.terminate();
+            self.state = State::Down;
+        }
+    }
+
+    pub fn kill(&mut self) {
+        if std::mem::replace(&mut self.state, State::Down) != State::Down {
+            self.daemon.kill();
+        }
+    }
+
+    /// How it ended, if it did so by itself.
+    pub fn has_ended(&mut self) -> Option<ExitStatus> {
+        self.daemon.has_ended().inspect(|_| self.state = State::Down)
+    }
+
+    /// Runs a command, in which `FILE` is the configuration. The answer is its standard output, the error its standard error.
+    pub fn ask(&self, line: &str) -> Result<String, String> {
+        let mut command = Command::new("timeout");
+        command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+        command.env("UNTORN_ADMIN", self.daemon.admin_url()).arg(COMMAND_TIMEOUT).arg(&self.program);
+        command.args(line.split(' ').map(|word| if word == "FILE" { self.daemon.config() } else { word.into() }));
+        let output = tokio::task::block_in_place(|| command.output().expect("the program runs"));
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
+        if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+    }
+
+    /// `replication` of the status, or null while it does not answer.
+    pub fn replication(&self) -> Value {
+        let parse =
+            |text: String| serde_json::from_str::<Value>(&text).expect("the status is JSON")["replication"].take();
+        self.ask("status --format json").map(parse).unwrap_or_default()
+    }
+
+    pub async fn follow(&mut self, servers: &[(&str, &Postgres)], trouble: &Value) -> Result<(), String> {
+        remedy::follow_with(&self.program, &mut self.daemon, servers, trouble).await
+    }
+
+    /// Its status, and the end of its log.
+    pub fn evidence(&self) -> String {
+        let log = self.daemon.log();
+        let lines: Vec<&str> = log.lines().collect();
+        let end = lines[lines.len().saturating_sub(LOG_LINES)..].join("\n");
+        format!("-- status\n{}\n-- log\n{end}", self.ask("status").unwrap_or_else(|error| error))
+    }
+}

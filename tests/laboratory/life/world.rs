@@ -1,0 +1,142 @@
+//! The servers and the daemon of one life, and the record of what was done to them.
+
+use super::super::support::postgres::Postgres;
+use super::super::trial::{Counts, count};
+use super::failure::{Failure, Kind};
+use super::load::Load;
+use super::schedule::{On, Replica, Setup};
+use super::schema;
+use super::source::{self, Source};
+use super::untorn::{State, Untorn};
+use tokio_postgres::Client;
+
+/// The name of a PostgreSQL replica's server in the configuration.
+pub const REPLICA: &str = "replica";
+
+// Dropped in this order: those who use the servers end first.
+pub struct World {
+    pub load: Load,
+    pub untorn: Untorn,
+    /// The session that holds a lock at the replica.
+    pub lock: Option<Client>,
+    pub sources: Vec<Source>,
+    pub replica: Option<Postgres>,
+    pub setup: Setup,
+    /// The numbers of the sources that were removed.
+    pub removed: Vec<u64>,
+    /// The index of the event that is played.
+    pub event: usize,
+    pub script: Vec<String>,
+    pub counts: Counts,
+    trace: bool,
+}
+
+impl World {
+    /// Two sources under load, and the replica. untorn is not started.
+    pub async fn start(setup: Setup, trace: bool) -> Self {
+        let mut sources = Vec::new();
+        for number in 1..=2 {
+            sources.push(Source::start(number, &schema::source(), setup.publication).await);
+        }
+        let mut replica = None;
+        if setup.replica != Replica::Embedded {
+            replica.insert(source::start_server().await).execute(&schema::replica(setup)).await;
+        }
+        let world = Self {
+            load: Load::start(sessions(&sources).await),
+            untorn: Untorn::new(""),
+            lock: None,
+            sources,
+            replica,
+            setup,
+            removed: Vec::new(),
+            event: 0,
+            script: Vec::new(),
+            counts: Counts::new(),
+            trace,
+        };
+        world.configure();
+        world
+    }
+
+    /// Writes the configuration for the servers that there are.
+    pub fn configure(&self) {
+        let mut text = "[source]\nkind = 'postgres'\n".to_owned();
+        text.extend(self.sources.iter().map(Source::entry));
+        if let Some(replica) = &self.replica {
+            text += "[replica]\nkind = 'postgres'\n";
+            if self.setup.replica == Replica::PostgresCreating {
+                text += "missing_tables = 'create'\nmissing_columns = 'add'\n";
+            }
+            let url = format!("postgres://untorn@127.0.0.1:{}/postgres?sslmode=disable", replica.port());
+            text += &format!("[[replica.servers]]\nname = '{REPLICA}'\nurl = '{url}'\n");
+        }
+        self.untorn.reconfigure(&text);
+    }
+
+    /// Indexes into `sources`.
+    pub fn chosen(&self, on: On) -> Vec<usize> {
+        let count = self.sources.len();
+        let wanted = |index: &usize| match on {
+            On::All => true,
+            On::One(one) => *index == one % count,
+            On::AllBut(one) => *index != one % count,
+        };
+        (0..count).filter(wanted).collect()
+    }
+
+    pub async fn unlock(&mut self) {
+        if let Some(session) = self.lock.take() {
+            self.note("replica: the lock is released");
+            // The session is gone if the replica has crashed.
+            let _ = session.batch_execute("ROLLBACK").await;
+        }
+    }
+
+    /// Ends whatever holds untorn up.
+    pub async fn resume(&mut self) {
+        self.unlock().await;
+        match self.untorn.state() {
+            State::Down => self.note("untorn starts"),
+            State::Frozen => self.note("untorn gets SIGCONT"),
+            State::Running => {}
+        }
+        self.untorn.resume();
+    }
+
+    pub async fn stop(&mut self) {
+        // It would wait for the lock while it drains.
+        self.unlock().await;
+        if self.untorn.state() != State::Down {
+            self.note("untorn is stopped");
+            self.untorn.stop();
+        }
+    }
+
+    /// Fails if the daemon has ended by itself.
+    pub fn require_alive(&mut self) -> Result<(), Failure> {
+        self.untorn.has_ended().map_or(Ok(()), |status| Err(self.failure(Kind::Ended, status.to_string())))
+    }
+
+    /// Adds a line to the script.
+    pub fn note(&mut self, line: impl Into<String>) {
+        let line = line.into();
+        if self.trace {
+            eprintln!("    {line}");
+        }
+        self.script.push(line);
+    }
+
+    pub fn count(&mut self, what: &'static str) {
+        count(&mut self.counts, what);
+    }
+
+    pub fn failure(&self, kind: Kind, what: String) -> Failure {
+        Failure { kind, what, evidence: self.untorn.evidence(), event: self.event }
+    }
+}
+
+/// A new session at each source.
+pub async fn sessions(sources: &[Source]) -> Vec<Client> {
+    futures::future::join_all(sources.iter().map(|source| source.server.connect())).await
+}
