@@ -56,21 +56,30 @@ impl Checkpoints {
         Self { timeouts, green_too_early: None }
     }
 
-    /// Pauses the load until the status is green and both sides are equal.
+    /// Returns when the status is green and both sides are equal.
     pub async fn pass(&mut self, world: &mut World) -> Result<(), Failure> {
         world.note("checkpoint");
         world.count("checkpoints");
-        let _paused = world.load.pause().await;
+        let mut paused = None;
         let mut followed = Followed::new();
         let mut progress = Instant::now();
         let mut differs_since = None;
         loop {
             world.require_alive()?;
-            // The longer nothing happens, the slower the machine may be.
-            let timeout = 1 + progress.elapsed().as_secs() / 3;
-            let waited = world.untorn.ask(&format!("status --wait --timeout {timeout}s"));
-            let replication = world.untorn.replication();
-            if waited.is_ok() && replication["state"] == "running" {
+            let mut replication = world.untorn.replication();
+            let mut is_green = false;
+            if replication["state"] == "running" {
+                // Not earlier, so that recovery, copies and remedies happen under load.
+                if paused.is_none() {
+                    paused = Some(world.load.pause().await);
+                }
+                // The longer nothing happens, the slower the machine may be.
+                let timeout = 2 + progress.elapsed().as_secs() / 3;
+                let waited = world.untorn.ask(&format!("status --wait --timeout {timeout}s"));
+                replication = world.untorn.replication();
+                is_green = waited.is_ok() && replication["state"] == "running";
+            }
+            if is_green {
                 let Some(difference) = compare::difference(world).await else { return Ok(()) };
                 if differs_since.get_or_insert_with(Instant::now).elapsed() > self.timeouts.difference {
                     return Err(world.failure(Kind::Wrong, difference));

@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 use tokio_postgres::Client;
 
 /// Between two rounds. The load is there to overlap with events, not to be heavy.
-const INTERVAL: Duration = Duration::from_millis(80);
+const INTERVAL: Duration = Duration::from_millis(50);
 /// Shorter than `deadlock_timeout`, so that the load gives way to a migration.
 const BEGIN: &str = "BEGIN; SET LOCAL lock_timeout = '200ms'";
 const WRITE: &str = "SELECT lab.write(name) FROM (SELECT name FROM lab.tables

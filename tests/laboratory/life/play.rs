@@ -5,6 +5,10 @@ use super::checkpoint::{Checkpoints, Timeouts};
 use super::failure::Failure;
 use super::schedule::{Action, Event, Schedule};
 use super::world::World;
+use std::time::Duration;
+
+/// Lets the load write between any two events.
+const BETWEEN_EVENTS: Duration = Duration::from_millis(250);
 
 pub struct Outcome {
     pub failure: Option<Failure>,
@@ -49,6 +53,7 @@ impl<'a> Player<'a> {
             let open = self.open.remove(index);
             self.complete(open).await?;
         }
+        tokio::time::sleep(BETWEEN_EVENTS).await;
         if !event.is_checkpoint() {
             self.world.count(event.kind);
         }
@@ -80,6 +85,7 @@ impl<'a> Player<'a> {
     }
 
     async fn checkpoint(&mut self) -> Result<(), Failure> {
+        tokio::time::sleep(BETWEEN_EVENTS).await;
         self.finish().await?;
         self.world.resume().await;
         self.checkpoints.pass(&mut self.world).await

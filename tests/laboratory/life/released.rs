@@ -7,6 +7,8 @@ use serde_json::Value;
 
 /// What only SQL for a source has.
 const AT_SOURCE: [&str; 3] = ["replicator", "REPLICA IDENTITY", "PUBLICATION"];
+/// The only command that it prints with its argument.
+const RECOPY: &str = "untorn recopy --table ";
 
 /// The trouble with `sql_server` and `commands`. One of a later version is left as it is.
 pub fn complete(trouble: &Value) -> Value {
@@ -14,12 +16,16 @@ pub fn complete(trouble: &Value) -> Value {
     if trouble.get("kind").is_some() {
         return complete;
     }
-    if let Some(sql) = trouble["sql"].as_str() {
+    // Its `sql` may end with a line of prose.
+    let sql = trouble["sql"].as_str().unwrap_or_default();
+    let statements: Vec<&str> = sql.lines().filter(|line| !line.starts_with("then ")).collect();
+    if !statements.is_empty() {
         let at_source = AT_SOURCE.iter().any(|word| sql.contains(word));
         complete["sql_server"] = if at_source { trouble["streams"][0].clone() } else { REPLICA.into() };
+        complete["sql"] = statements.join("\n").into();
     }
-    let quoted = trouble["text"].as_str().unwrap_or_default().split('`').skip(1).step_by(2);
-    let is_command = |text: &&str| text.starts_with("untorn recopy --") && !text.contains(char::is_uppercase);
-    complete["commands"] = quoted.filter(is_command).collect();
+    let prose = format!("{} {sql}", trouble["text"].as_str().unwrap_or_default());
+    let table = prose.split_once(RECOPY).and_then(|(_, rest)| rest.split([' ', '`']).next());
+    complete["commands"] = table.map(|table| format!("{RECOPY}{table}")).into_iter().collect();
     complete
 }

@@ -32,6 +32,8 @@ pub enum Publication {
 pub struct Setup {
     pub replica: Replica,
     pub publication: Publication,
+    /// Copies take seconds, so that events happen during them.
+    pub slow_copies: bool,
 }
 
 /// Which sources. A number counts round the sources that exist at the time.
@@ -100,7 +102,8 @@ impl Schedule {
         // By turns, so that a few lives cover all.
         let replica = [Replica::Embedded, Replica::Postgres, Replica::PostgresCreating][(seed % 3) as usize];
         let publications = [Publication::ForTable, Publication::ForAllTables, Publication::ForSchema];
-        let setup = Setup { replica, publication: publications[((seed + seed / 3) % 3) as usize] };
+        let publication = publications[((seed + seed.div_ceil(3)) % 3) as usize];
+        let setup = Setup { replica, publication, slow_copies: seed % 4 == 2 };
         let mut events = Vec::new();
         let mut draw = Draw::new(SmallRng::seed_from_u64(rng.random()), setup);
         if rng.random_bool(0.5) {
@@ -148,6 +151,12 @@ impl Display for Schedule {
             subject => format!("{}({subject})", event.kind),
         };
         let names: Vec<String> = self.events.iter().map(name).collect();
-        write!(to, "{:?}, {:?}: {}", self.setup.replica, self.setup.publication, names.join(", "))
+        let Setup { replica, publication, slow_copies } = self.setup;
+        write!(
+            to,
+            "{replica:?}, {publication:?}{}: {}",
+            if slow_copies { ", slow copies" } else { "" },
+            names.join(", ")
+        )
     }
 }

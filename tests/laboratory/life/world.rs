@@ -62,6 +62,9 @@ impl World {
     /// Writes the configuration for the servers that there are.
     pub fn configure(&self) {
         let mut text = "[source]\nkind = 'postgres'\n".to_owned();
+        if self.setup.slow_copies {
+            text += "copy_rate = '2KiB'\n";
+        }
         text.extend(self.sources.iter().map(Source::entry));
         if let Some(replica) = &self.replica {
             text += "[replica]\nkind = 'postgres'\n";
