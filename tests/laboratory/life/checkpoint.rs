@@ -85,7 +85,6 @@ impl Checkpoints {
                     return Err(world.failure(Kind::Wrong, difference));
                 }
                 if self.green_too_early.is_none() {
-                    world.note(format!("  -- green, but {difference}"));
                     self.green_too_early = Some(world.failure(Kind::GreenTooEarly, difference));
                 }
             } else if let Some(trouble) = self.next_trouble(&replication, &followed) {

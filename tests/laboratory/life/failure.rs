@@ -24,6 +24,8 @@ pub enum Kind {
 pub struct Failure {
     pub kind: Kind,
     pub what: String,
+    /// What was done until then, a line for each action and remedy.
+    pub script: Vec<String>,
     /// The status and the end of the log at that moment.
     pub evidence: String,
     /// The index of the event during which it was noticed.

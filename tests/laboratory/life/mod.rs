@@ -24,7 +24,7 @@ mod world;
 use super::report::{Options, Report};
 use super::trial::Counts;
 use checkpoint::Timeouts;
-use play::Outcome;
+use failure::Failure;
 use schedule::Schedule;
 
 /// Lives in CI: one for each kind of replica.
@@ -54,10 +54,10 @@ pub fn run(options: &Options) -> Report {
         let Some(failure) = &outcome.failure else { continue };
         let what = format!("seed {seed}: {failure}");
         // At once, because shrinking takes minutes.
-        options.say(&format!("{what}\n{}", script(&schedule, &outcome)));
+        options.say(&format!("{what}\n{}", script(&schedule, failure)));
         if !options.plain && report.failures.len() < SHRUNK {
             options.say(&match runtime.block_on(shrink::shrink(&schedule, failure)) {
-                Some((short, outcome)) => format!("seed {seed}, shrunk:\n{}", script(&short, &outcome)),
+                Some((short, failure)) => format!("seed {seed}, shrunk:\n{}", script(&short, &failure)),
                 None => format!("seed {seed}: no shorter schedule fails reliably"),
             });
         }
@@ -69,10 +69,7 @@ pub fn run(options: &Options) -> Report {
 }
 
 /// What was done, what came of it, and what untorn said then.
-fn script(schedule: &Schedule, outcome: &Outcome) -> String {
-    let mut lines = vec![format!("-- {schedule}")];
-    lines.extend(outcome.script.iter().cloned());
-    lines.extend(outcome.failure.iter().map(|failure| format!("=> {failure}\n{}", failure.evidence)));
-    let text = lines.join("\n");
+fn script(schedule: &Schedule, failure: &Failure) -> String {
+    let text = format!("-- {schedule}\n{}\n=> {failure}\n{}", failure.script.join("\n"), failure.evidence);
     text.lines().map(|line| format!("    {line}\n")).collect()
 }

@@ -12,8 +12,6 @@ const BETWEEN_EVENTS: Duration = Duration::from_millis(250);
 
 pub struct Outcome {
     pub failure: Option<Failure>,
-    /// What was done, a line for each action and remedy.
-    pub script: Vec<String>,
     pub counts: Counts,
 }
 
@@ -21,9 +19,9 @@ pub async fn play(schedule: &Schedule, timeouts: Timeouts, trace: bool) -> Outco
     let world = World::start(schedule.setup, trace).await;
     let mut player = Player { world, open: Vec::new(), checkpoints: Checkpoints::new(timeouts) };
     let failure = Box::pin(player.play(&schedule.events)).await.err().or(player.checkpoints.green_too_early);
-    let World { script, mut counts, load, .. } = player.world;
+    let World { mut counts, load, .. } = player.world;
     counts.insert("transfers", load.transfers());
-    Outcome { failure, script, counts }
+    Outcome { failure, counts }
 }
 
 struct Player<'a> {

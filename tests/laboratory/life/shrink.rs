@@ -1,21 +1,23 @@
 //! Makes a failing schedule shorter, by playing it again with fewer events.
 
 use super::checkpoint::Timeouts;
-use super::failure::Failure;
-use super::play::{Outcome, play};
+use super::failure::{Failure, Kind};
+use super::play::play;
 use super::schedule::{Event, Schedule};
 
 /// The most lives that are played for one failure.
 const MAX_TRIES: u32 = 20;
 
-/// The shortest schedule found that fails in the same way, and its outcome under the full timeouts.
-pub async fn shrink(schedule: &Schedule, failure: &Failure) -> Option<(Schedule, Outcome)> {
+/// The shortest schedule found that fails in the same way, and its failure.
+pub async fn shrink(schedule: &Schedule, failure: &Failure) -> Option<(Schedule, Failure)> {
     let with = |events: &[Event]| Schedule { setup: schedule.setup, events: events.to_vec() };
-    let fails_alike = |outcome: &Outcome| outcome.failure.as_ref().is_some_and(|found| found.kind == failure.kind);
-    let mut tries = 0;
+    let alike = async |events: &[Event], timeouts| {
+        play(&with(events), timeouts, false).await.failure.filter(|found| found.kind == failure.kind)
+    };
+    let (mut tries, mut latest) = (0, failure.clone());
     let mut fails = async |events: &[Event]| {
         tries += 1;
-        tries <= MAX_TRIES && fails_alike(&play(&with(events), Timeouts::SHORT, false).await)
+        tries <= MAX_TRIES && alike(events, Timeouts::SHORT).await.map(|found| latest = found).is_some()
     };
 
     let mut events = schedule.events[..schedule.events.len().min(failure.event + 1)].to_vec();
@@ -36,7 +38,9 @@ pub async fn shrink(schedule: &Schedule, failure: &Failure) -> Option<(Schedule,
         }
         size /= 2;
     }
-    let short = with(&events);
-    let outcome = play(&short, Timeouts::FULL, false).await;
-    fails_alike(&outcome).then_some((short, outcome))
+    // A short timeout can fake any other failure. This one is a race, which may not happen again.
+    if failure.kind != Kind::GreenTooEarly {
+        latest = alike(&events, Timeouts::FULL).await?;
+    }
+    Some((with(&events), latest))
 }

@@ -26,7 +26,7 @@ pub struct World {
     pub removed: Vec<u64>,
     /// The index of the event that is played.
     pub event: usize,
-    pub script: Vec<String>,
+    script: Vec<String>,
     pub counts: Counts,
     trace: bool,
 }
@@ -135,7 +135,7 @@ impl World {
     }
 
     pub fn failure(&self, kind: Kind, what: String) -> Failure {
-        Failure { kind, what, evidence: self.untorn.evidence(), event: self.event }
+        Failure { kind, what, script: self.script.clone(), evidence: self.untorn.evidence(), event: self.event }
     }
 }
 
