@@ -117,7 +117,7 @@ async fn follow(world: &mut World, trouble: &Value, followed: &mut Followed) -> 
     if times == MAX_REPEATS || followed.len() == MAX_REMEDIES {
         return Err(world.failure(Kind::RemedyUseless, remedy));
     }
-    if trouble["offline"] == true && world.setup.publication == Publication::ForTable {
+    if trouble["offline"] == true && world.setup.publication == Publication::Listed {
         // An untorn that starts over cannot know that a table used to be published.
         world.at_sources(On::All, "SELECT lab.publish_all()", false).await?;
     }

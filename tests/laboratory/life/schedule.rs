@@ -23,9 +23,9 @@ pub enum Replica {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Publication {
-    ForTable,
-    ForAllTables,
-    ForSchema,
+    Listed,
+    AllTables,
+    Schema,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -101,7 +101,7 @@ impl Schedule {
         let mut rng = SmallRng::seed_from_u64(seed);
         // By turns, so that a few lives cover all.
         let replica = [Replica::Embedded, Replica::Postgres, Replica::PostgresCreating][(seed % 3) as usize];
-        let publications = [Publication::ForTable, Publication::ForAllTables, Publication::ForSchema];
+        let publications = [Publication::Listed, Publication::AllTables, Publication::Schema];
         let publication = publications[((seed + seed.div_ceil(3)) % 3) as usize];
         let setup = Setup { replica, publication, slow_copies: seed % 4 == 2 };
         let mut events = Vec::new();

@@ -46,9 +46,9 @@ pub fn source() -> String {
 /// The first rows of the source with this number, and its publication.
 pub fn populate(number: u64, publication: Publication) -> String {
     let what = match publication {
-        Publication::ForTable => "; SELECT lab.publish_all()",
-        Publication::ForAllTables => " FOR ALL TABLES",
-        Publication::ForSchema => " FOR TABLES IN SCHEMA public",
+        Publication::Listed => "; SELECT lab.publish_all()",
+        Publication::AllTables => " FOR ALL TABLES",
+        Publication::Schema => " FOR TABLES IN SCHEMA public",
     };
     format!(
         "SELECT setval('lab.ids', {});

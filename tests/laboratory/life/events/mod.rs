@@ -92,7 +92,7 @@ impl Draw {
     }
 
     fn lists_tables(&self) -> bool {
-        self.setup.publication == Publication::ForTable
+        self.setup.publication == Publication::Listed
     }
 
     /// What follows a `CREATE TABLE` at a source, so that the table is published.
