@@ -14,6 +14,8 @@ pub mod postgres;
 pub mod process;
 pub mod prometheus;
 pub mod python;
+#[allow(dead_code, reason = "the laboratory uses the rest")]
+pub mod remedy;
 pub mod replay;
 #[allow(dead_code, reason = "the laboratory uses the rest")]
 pub mod script;
