@@ -27,6 +27,7 @@ mod examples;
 mod failover;
 mod features;
 mod full_disk;
+mod green;
 #[cfg(feature = "full")]
 mod helm;
 mod local_anomalies;

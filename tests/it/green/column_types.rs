@@ -1,0 +1,66 @@
+//! A column of a PostgreSQL replica would round what the source sends.
+
+use super::setup::{Replica, Setup};
+use super::site::Site;
+
+const DOMAINS: &str = "CREATE DOMAIN coarse AS numeric(8, 2); CREATE DOMAIN fine AS numeric(12, 4)";
+
+/// A table, the narrow type of its column, the wide one, and a value that only the wide one keeps.
+const CASES: [(&str, &str, &str, &str); 7] = [
+    ("scales", "numeric(8, 2)", "numeric(12, 4)", "0.0037"),
+    ("integers", "int", "numeric", "2.5"),
+    ("dates", "date", "timestamptz", "2031-05-06 07:08:09+00"),
+    ("floats", "real", "float8", "0.123456789012"),
+    ("seconds", "timestamp(0)", "timestamp", "2031-05-06 07:08:09.654321"),
+    ("arrays", "numeric(8, 2)[]", "numeric(12, 4)[]", "{0.0037}"),
+    ("domains", "coarse", "fine", "0.0037"),
+];
+
+async fn narrow_site() -> Site {
+    let site = Site::new(Setup::new(Replica::Postgres)).await;
+    let tables = CASES.map(|(table, narrow, ..)| format!("CREATE TABLE {table} (id int PRIMARY KEY, value {narrow})"));
+    site.everywhere(&format!("{DOMAINS}; {}", tables.join(";"))).await;
+    site.at_source("INSERT INTO scales VALUES (1, 4.25); CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    site
+}
+
+fn widen_and_write() -> String {
+    let statements = CASES.map(|(table, _, wide, value)| {
+        format!("ALTER TABLE {table} ALTER value TYPE {wide}; INSERT INTO {table} VALUES (2, '{value}')")
+    });
+    statements.join(";")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn columns_are_widened_at_the_source() {
+    let mut site = narrow_site().await;
+    site.start();
+    site.green("equal types").await;
+    site.at_source(&widen_and_write()).await;
+    site.fix_all("column-type").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn columns_are_too_narrow_at_the_first_copy() {
+    let mut site = narrow_site().await;
+    site.at_source(&widen_and_write()).await;
+    site.start();
+    site.fix_all("column-type").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_replica_is_widened_while_untorn_is_stopped() {
+    let mut site = narrow_site().await;
+    site.start();
+    site.green("equal types").await;
+    site.at_source("ALTER TABLE scales ALTER value TYPE numeric(12, 4); INSERT INTO scales VALUES (2, 0.0037)").await;
+    site.trouble("column-type", Some("public.scales")).await;
+    site.assert_wait_fails();
+    site.restart();
+    let trouble = site.trouble("column-type", Some("public.scales")).await;
+
+    site.stop();
+    site.at_replica(trouble["sql"].as_str().expect("an ALTER TABLE")).await;
+    site.start();
+    site.green("the types are equal again").await;
+}

@@ -1,0 +1,64 @@
+//! Compares every published table of the sources with the replica.
+
+use crate::support::compare;
+use crate::support::daemon::Daemon;
+use crate::support::postgres::{Postgres, execute};
+use crate::support::tables::source_rows;
+use std::collections::BTreeMap;
+use std::slice;
+
+/// One line for each table that differs. `replica` is `None` if it is embedded.
+pub async fn differences(
+    sources: &[Postgres],
+    daemon: &Daemon,
+    replica: Option<&Postgres>,
+    excluded: Option<&str>,
+) -> Vec<String> {
+    match sources {
+        [source] => of_one_source(source, daemon, replica, excluded).await,
+        _ => of_several_sources(sources, daemon, replica).await,
+    }
+}
+
+async fn of_one_source(
+    source: &Postgres,
+    daemon: &Daemon,
+    replica: Option<&Postgres>,
+    excluded: Option<&str>,
+) -> Vec<String> {
+    let source = source.connect().await;
+    let mut tables = compare::published(&source).await;
+    tables.retain(|table| Some(table.name.as_str()) != excluded);
+    // Functions in indexes need the usual path, which `published` has emptied.
+    execute(&source, "RESET search_path").await;
+    let replica = match replica {
+        Some(server) => Some(server.connect().await),
+        None => None,
+    };
+    let found = compare::differences(&source, daemon, replica.as_ref(), &tables).await;
+    found.iter().map(|difference| format!("{difference:?}")).collect()
+}
+
+/// Whole rows only: these sources have neither row filters nor column lists.
+async fn of_several_sources(sources: &[Postgres], daemon: &Daemon, replica: Option<&Postgres>) -> Vec<String> {
+    let mut expected: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for source in sources {
+        for table in compare::published(&source.connect().await).await {
+            let rows = source_rows(slice::from_ref(source), &table.sql).await;
+            expected.entry(table.name).or_default().extend(rows);
+        }
+    }
+    let mut found = Vec::new();
+    for (table, mut rows) in expected {
+        let mut held = match replica {
+            Some(server) => source_rows(slice::from_ref(server), &table).await,
+            None => daemon.scan(&table, "safe", "csv").expect("a scan").lines().map(str::to_owned).collect(),
+        };
+        rows.sort_unstable();
+        held.sort_unstable();
+        if rows != held {
+            found.push(format!("{table}: {rows:?} at the sources, {held:?} at the replica"));
+        }
+    }
+    found
+}

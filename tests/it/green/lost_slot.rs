@@ -1,0 +1,34 @@
+//! A source's replication slot is gone.
+
+use super::setup::{Replica, Setup, WRITER_ROLE};
+use super::site::{Site, until_true};
+
+on_both_replicas!(one_of_two_slots_is_dropped);
+async fn one_of_two_slots_is_dropped(replica: Replica) {
+    let mut site = Site::new(Setup { sources: 2, replica_role: "writer", ..Setup::new(replica) }).await;
+    site.everywhere(
+        "CREATE TABLE owners (id int PRIMARY KEY); CREATE TABLE pets (id int PRIMARY KEY, owner int REFERENCES owners)",
+    )
+    .await;
+    site.at_replica(&format!("{WRITER_ROLE}; GRANT SELECT, INSERT, UPDATE, DELETE ON owners, pets TO writer")).await;
+    for (source, id) in site.sources.iter().zip([1, 11]) {
+        source.execute(&format!("INSERT INTO owners VALUES ({id}); INSERT INTO pets VALUES ({id}, {id})")).await;
+    }
+    site.at_sources("CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    site.start();
+    site.green("the first copy").await;
+
+    site.stop();
+    until_true(&site.sources[1], "SELECT NOT bool_or(active) FROM pg_replication_slots").await;
+    site.sources[1].execute("SELECT pg_drop_replication_slot('shard_b')").await;
+    site.sources[1].execute("UPDATE pets SET id = 12").await;
+    site.start();
+    let trouble = site.trouble("slot-lost", None).await;
+    assert_eq!(trouble["server"], "shard-b");
+    assert_eq!(trouble["offline"], replica == Replica::Postgres, "{trouble:#}");
+    site.follow(&trouble).await;
+    site.green(&format!("after {trouble:#}")).await;
+
+    site.at_sources("UPDATE pets SET id = id + 1").await;
+    site.green("both streams run").await;
+}

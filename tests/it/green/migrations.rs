@@ -1,0 +1,82 @@
+//! Migrations that run at the source only, and need no operator.
+
+use super::setup::{Replica, Setup};
+use super::site::{Site, until_true};
+use super::status::states_of;
+use crate::support::postgres::execute;
+
+/// The replica starts with these tables, and creates or adds what comes later.
+async fn running_site(replica: Replica, tables: &str, at_source: &str) -> Site {
+    let mut site = Site::new(Setup { follows_schema: true, ..Setup::new(replica) }).await;
+    site.everywhere(tables).await;
+    site.at_source(&format!("{at_source}; CREATE PUBLICATION untorn FOR ALL TABLES")).await;
+    site.start();
+    site.green("the first copy").await;
+    site
+}
+
+on_both_replicas!(nothing_is_written_to_a_new_table_or_column);
+async fn nothing_is_written_to_a_new_table_or_column(replica: Replica) {
+    let site = running_site(
+        replica,
+        "CREATE TABLE pages (id int PRIMARY KEY)",
+        "INSERT INTO pages VALUES (1); CREATE TABLE unwritten (id int PRIMARY KEY)",
+    )
+    .await;
+    site.run(&["verify"]);
+
+    site.at_source("ALTER TABLE pages ADD heading text").await;
+    site.green("a column without a default").await;
+    // The comparison takes an absent column of an embedded replica for NULL.
+    let row: serde_json::Value =
+        serde_json::from_str(&site.daemon.scan("public.pages", "safe", "json").unwrap()).unwrap();
+    assert_eq!(row, serde_json::json!({"id": 1, "heading": null}));
+
+    site.at_source("ALTER TABLE pages ADD views int DEFAULT 7").await;
+    site.green("a column with a default").await;
+    site.run(&["verify"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_column_is_the_key_or_replaces_one_that_is_not_null() {
+    let site = running_site(
+        Replica::Postgres,
+        "CREATE TABLE votes (choice text); CREATE TABLE posts (id int PRIMARY KEY, body text NOT NULL)",
+        "INSERT INTO votes VALUES ('yes'), ('yes'); INSERT INTO posts VALUES (1, 'old')",
+    )
+    .await;
+    for migration in [
+        "ALTER TABLE votes ADD id serial PRIMARY KEY; INSERT INTO votes VALUES ('no')",
+        "UPDATE votes SET choice = 'no' WHERE id = 1",
+        "ALTER TABLE posts RENAME body TO content; INSERT INTO posts VALUES (2, 'new')",
+    ] {
+        site.at_source(migration).await;
+        site.green(migration).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_is_created_again_with_another_key() {
+    let create =
+        |table: &str| format!("CREATE TABLE {table} (a int PRIMARY KEY, b int); INSERT INTO {table} VALUES (1, 1)");
+    // The second row does not fit the old key.
+    let recreate = |table: &str| {
+        format!(
+            "INSERT INTO {table} VALUES (2, 2); DROP TABLE {table};
+             CREATE TABLE {table} (a int, b int, PRIMARY KEY (a, b)); INSERT INTO {table} VALUES (5, 1), (5, 2)"
+        )
+    };
+    let site = running_site(Replica::Postgres, "CREATE TABLE queue (id int PRIMARY KEY)", &create("early")).await;
+    site.at_source(&recreate("early")).await;
+    site.green("the replica had the first table").await;
+
+    let reader = site.replica().connect().await;
+    execute(&reader, "BEGIN; LOCK queue").await;
+    site.at_source("INSERT INTO queue VALUES (1)").await;
+    until_true(site.replica(), "SELECT bool_or(NOT granted) FROM pg_locks").await;
+    site.at_source(&create("late")).await;
+    site.until("the table is known", |status| states_of(status, "public.late").pop().map(drop)).await;
+    site.at_source(&recreate("late")).await;
+    execute(&reader, "COMMIT").await;
+    site.green("the replica was busy with older changes").await;
+}

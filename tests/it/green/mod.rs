@@ -1,0 +1,40 @@
+//! A green status means that both sides are equal, and every other status has a remedy that leads back to green.
+
+/// Makes two tests of `async fn NAME(replica: Replica)`, one for each kind of replica.
+macro_rules! on_both_replicas {
+    ($name:ident) => {
+        mod $name {
+            use crate::green::setup::Replica;
+
+            #[tokio::test(flavor = "multi_thread")]
+            async fn embedded() {
+                Box::pin(super::$name(Replica::Embedded)).await;
+            }
+
+            #[tokio::test(flavor = "multi_thread")]
+            async fn postgres() {
+                Box::pin(super::$name(Replica::Postgres)).await;
+            }
+        }
+    };
+}
+
+mod column_types;
+mod commands;
+mod equality;
+mod functions;
+mod identity;
+mod lost_slot;
+mod metrics;
+mod migrations;
+mod privileges;
+mod publication;
+mod refused_rows;
+mod replica_schema;
+mod restarts;
+mod rewound;
+mod setup;
+mod site;
+mod status;
+mod transactions;
+mod unpublished_briefly;

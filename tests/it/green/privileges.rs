@@ -1,0 +1,57 @@
+//! A role lacks a right, at a source or at the replica.
+
+use super::setup::{Replica, Setup, WRITER_ROLE};
+use super::site::Site;
+
+on_both_replicas!(the_source_role_may_not_read);
+async fn the_source_role_may_not_read(replica: Replica) {
+    let mut site = Site::new(Setup { source_role: "reader", follows_schema: true, ..Setup::new(replica) }).await;
+    site.everywhere("CREATE SCHEMA billing; CREATE TABLE teams (id int PRIMARY KEY)").await;
+    site.at_source(
+        "CREATE ROLE reader LOGIN REPLICATION; INSERT INTO teams VALUES (1), (2);
+         CREATE PUBLICATION untorn FOR ALL TABLES",
+    )
+    .await;
+    site.start();
+    site.fix("source-privilege", "public.teams").await;
+
+    site.at_source(
+        "CREATE TABLE billing.bills (id int PRIMARY KEY); INSERT INTO billing.bills VALUES (1);
+         GRANT SELECT ON billing.bills TO reader",
+    )
+    .await;
+    site.fix("source-privilege", "billing.bills").await;
+
+    // A column with a default needs a new copy, which is refused.
+    site.at_source("REVOKE SELECT ON teams FROM reader; ALTER TABLE teams ADD seats int DEFAULT 5").await;
+    site.trouble("source-privilege", Some("public.teams")).await;
+    site.assert_wait_fails();
+    site.fix("source-privilege", "public.teams").await;
+
+    site.at_source(
+        "ALTER TABLE teams ENABLE ROW LEVEL SECURITY, ADD tier text DEFAULT 'basic';
+         CREATE POLICY one ON teams USING (id = 1); INSERT INTO teams VALUES (3)",
+    )
+    .await;
+    site.fix("source-privilege", "public.teams").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_replica_role_may_not_write() {
+    let mut site = Site::new(Setup { replica_role: "writer", ..Setup::new(Replica::Postgres) }).await;
+    site.everywhere("CREATE SCHEMA shop; CREATE TABLE shop.items (id int PRIMARY KEY, n int)").await;
+    site.at_replica(&format!("{WRITER_ROLE}; GRANT USAGE ON SCHEMA shop TO writer")).await;
+    site.at_source("INSERT INTO shop.items VALUES (1, 0), (2, 0); CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    site.start();
+    site.fix("replica-privilege", "shop.items").await;
+
+    for (revoke, write) in [
+        ("REVOKE DELETE ON shop.items FROM writer", "DELETE FROM shop.items WHERE id = 2"),
+        ("REVOKE USAGE ON SCHEMA shop FROM writer", "INSERT INTO shop.items VALUES (3, 0)"),
+        ("ALTER TABLE shop.items ENABLE ROW LEVEL SECURITY", "UPDATE shop.items SET n = 1"),
+    ] {
+        site.at_replica(revoke).await;
+        site.at_source(write).await;
+        site.fix("replica-privilege", "shop.items").await;
+    }
+}

@@ -1,0 +1,105 @@
+//! A table, or a kind of change, is no longer published.
+
+use super::setup::{Replica, Setup};
+use super::site::Site;
+use super::status::states_of;
+
+on_both_replicas!(a_table_leaves_the_publication);
+async fn a_table_leaves_the_publication(replica: Replica) {
+    let mut site = Site::new(Setup::new(replica)).await;
+    site.everywhere(
+        "CREATE TABLE bills (id int PRIMARY KEY, total int); CREATE TABLE drafts (id int PRIMARY KEY);
+         CREATE TABLE kept (id int PRIMARY KEY)",
+    )
+    .await;
+    site.at_source(
+        "INSERT INTO bills VALUES (1, 5), (2, 6); INSERT INTO drafts VALUES (1);
+         CREATE PUBLICATION untorn FOR TABLE bills, drafts, kept",
+    )
+    .await;
+    site.start();
+    site.green("the first copy").await;
+
+    site.at_source(
+        "CREATE TABLE shadow (LIKE bills INCLUDING ALL); INSERT INTO shadow VALUES (1, 7), (3, 8);
+         DROP TABLE bills; ALTER TABLE shadow RENAME TO bills",
+    )
+    .await;
+    site.trouble("table-unpublished", Some("public.bills")).await;
+    site.restart();
+    site.trouble("table-unpublished", Some("public.bills")).await;
+    assert_eq!(states_of(&site.daemon.status().unwrap(), "public.bills"), ["unpublished"]);
+    site.fix("table-unpublished", "public.bills").await;
+    assert_eq!(states_of(&site.daemon.status().unwrap(), "public.bills"), ["running"]);
+
+    site.at_source("ALTER PUBLICATION untorn DROP TABLE drafts").await;
+    site.trouble("table-unpublished", Some("public.drafts")).await;
+    site.run(&["skip", "--table", "public.drafts"]);
+    site.green("its removal is accepted").await;
+    site.restart();
+    site.green("it stays accepted").await;
+}
+
+on_both_replicas!(the_publication_is_restricted_to_inserts);
+async fn the_publication_is_restricted_to_inserts(replica: Replica) {
+    let mut site = Site::new(Setup::new(replica)).await;
+    site.everywhere("CREATE TABLE stock (id int PRIMARY KEY, n int)").await;
+    site.at_source("INSERT INTO stock VALUES (1, 0), (2, 0); CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    site.start();
+    site.green("the first copy").await;
+
+    site.at_source("ALTER PUBLICATION untorn SET (publish = 'insert')").await;
+    site.at_source("UPDATE stock SET n = 1; DELETE FROM stock WHERE id = 2; INSERT INTO stock VALUES (3, 0)").await;
+    site.trouble("publication-restricted", None).await;
+    site.restart();
+    site.fix_all("publication-restricted").await;
+}
+
+async fn two_sources(replica: Replica) -> Site {
+    let mut site = Site::new(Setup { sources: 2, ..Setup::new(replica) }).await;
+    site.everywhere("CREATE TABLE totals (id int PRIMARY KEY); CREATE TABLE kept (id int PRIMARY KEY)").await;
+    site.at_sources("CREATE PUBLICATION untorn FOR TABLE totals, kept").await;
+    site.at_source("INSERT INTO totals VALUES (1), (2); INSERT INTO kept VALUES (1)").await;
+    site.sources[1].execute("INSERT INTO totals VALUES (11)").await;
+    site.start();
+    site.green("the first copy").await;
+    site
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_is_dropped_at_one_source_and_then_at_the_other() {
+    let mut site = two_sources(Replica::Postgres).await;
+    site.at_source("DROP TABLE totals").await;
+    site.fix("table-dropped", "public.totals").await;
+    assert_eq!(site.replica().execute("TABLE totals").await, ["11"]);
+
+    site.sources[1].execute("DROP TABLE totals").await;
+    site.fix("table-dropped", "public.totals").await;
+    assert_eq!(site.replica().execute("SELECT to_regclass('totals')").await, ["NULL"]);
+}
+
+on_both_replicas!(a_table_of_one_of_two_sources_comes_back);
+async fn a_table_of_one_of_two_sources_comes_back(replica: Replica) {
+    let site = two_sources(replica).await;
+    let create = |id: u32| {
+        format!(
+            "CREATE TABLE totals (id int PRIMARY KEY); INSERT INTO totals VALUES ({id});
+             ALTER PUBLICATION untorn ADD TABLE totals"
+        )
+    };
+    site.at_source(&format!("DROP TABLE totals; {}", create(3))).await;
+    site.green("it is created again at once").await;
+
+    site.at_source("DROP TABLE totals").await;
+    match replica {
+        Replica::Embedded => site.green("it is dropped").await,
+        Replica::Postgres => drop(site.trouble("table-dropped", Some("public.totals")).await),
+    }
+    site.at_source(&create(4)).await;
+    site.green("it is created again after untorn saw the drop").await;
+
+    site.at_source("ALTER PUBLICATION untorn DROP TABLE totals").await;
+    site.trouble("table-unpublished", Some("public.totals")).await;
+    site.at_source("UPDATE totals SET id = 5; ALTER PUBLICATION untorn ADD TABLE totals").await;
+    site.green("it is published again").await;
+}

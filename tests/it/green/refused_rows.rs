@@ -1,0 +1,133 @@
+//! A PostgreSQL replica refuses a row or a TRUNCATE.
+
+use super::setup::{Replica, Setup};
+use super::site::Site;
+use super::status::states_of;
+use serde_json::Value;
+
+/// Whoever runs a failed statement in place of a remedy changes rows behind untorn's back.
+fn assert_writes_no_rows(trouble: &Value) {
+    let writes = regex::Regex::new(r"(?im)(^|;)\s*(INSERT|UPDATE|DELETE|TRUNCATE|COPY|MERGE|WITH)\b").unwrap();
+    assert!(!writes.is_match(trouble["sql"].as_str().unwrap_or_default()), "{trouble:#}");
+}
+
+async fn refused(site: &Site, table: &str) -> Value {
+    let trouble = site.trouble("row-refused", Some(table)).await;
+    assert_writes_no_rows(&trouble);
+    trouble
+}
+
+async fn fix_refused(site: &mut Site, table: &str) {
+    let trouble = refused(site, table).await;
+    site.follow(&trouble).await;
+    site.green(&format!("after {trouble:#}")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_value_does_not_fit() {
+    let mut site = Site::new(Setup::new(Replica::Postgres)).await;
+    site.everywhere(
+        "CREATE SCHEMA kinds; CREATE TYPE kinds.size AS ENUM ('small');
+         CREATE TABLE shirts (id int PRIMARY KEY, size kinds.size);
+         CREATE TABLE codes (id int PRIMARY KEY, code varchar(3)); CREATE TABLE padded (LIKE codes INCLUDING ALL)",
+    )
+    .await;
+    site.at_source("CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    site.start();
+    site.green("equal tables").await;
+
+    site.at_source("ALTER TYPE kinds.size ADD VALUE 'large'").await;
+    site.at_source("INSERT INTO shirts VALUES (1, 'large')").await;
+    fix_refused(&mut site, "public.shirts").await;
+
+    site.at_source("ALTER TABLE codes ALTER code TYPE varchar(9); INSERT INTO codes VALUES (1, 'abcdef')").await;
+    fix_refused(&mut site, "public.codes").await;
+
+    // PostgreSQL cuts trailing blanks off without an error.
+    site.at_source("ALTER TABLE padded ALTER code TYPE varchar(9); INSERT INTO padded VALUES (1, 'abc   ')").await;
+    fix_refused(&mut site, "public.padded").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_constraint_of_the_replica_is_in_the_way() {
+    let mut site = Site::new(Setup::new(Replica::Postgres)).await;
+    site.everywhere(
+        "CREATE TABLE stock (id int PRIMARY KEY, n int); CREATE TABLE people (id int PRIMARY KEY, fax text NOT NULL);
+         CREATE TABLE carts (id int PRIMARY KEY, shop int NOT NULL)",
+    )
+    .await;
+    site.at_source("INSERT INTO stock VALUES (1, -1); INSERT INTO carts VALUES (1, 1)").await;
+    site.everywhere("ALTER TABLE stock ADD CHECK (n >= 0) NOT VALID").await;
+    site.at_source("CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    site.start();
+    fix_refused(&mut site, "public.stock").await;
+
+    site.at_source("ALTER TABLE people DROP fax; INSERT INTO people VALUES (1)").await;
+    fix_refused(&mut site, "public.people").await;
+
+    site.at_source("ALTER TABLE carts DROP CONSTRAINT carts_pkey, ADD PRIMARY KEY (shop, id)").await;
+    site.at_source("INSERT INTO carts VALUES (1, 2)").await;
+    let trouble = site.trouble("key-missing", Some("public.carts")).await;
+    site.follow(&trouble).await;
+    // That remedy may have dropped the old key as well.
+    if site
+        .replica()
+        .execute(
+            "SELECT 1 FROM pg_constraint WHERE pg_get_constraintdef(oid) = 'PRIMARY KEY (id)'
+                               AND conrelid = 'carts'::regclass",
+        )
+        .await
+        .is_empty()
+    {
+        site.green("the key is replaced").await;
+    } else {
+        fix_refused(&mut site, "public.carts").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_of_two_sources_truncates() {
+    let mut site = Site::new(Setup { sources: 2, ..Setup::new(Replica::Postgres) }).await;
+    site.everywhere("CREATE TABLE hits (id int PRIMARY KEY); CREATE TABLE purges (id int PRIMARY KEY)").await;
+    site.at_sources("CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    site.at_source("INSERT INTO hits VALUES (1), (2)").await;
+    site.sources[1].execute("INSERT INTO hits VALUES (11), (12)").await;
+    site.start();
+    site.green("the first copy").await;
+
+    // The skipped transaction writes another table, too, which must not be left short.
+    site.at_source("TRUNCATE hits; INSERT INTO hits VALUES (3); INSERT INTO purges VALUES (1)").await;
+    assert_writes_no_rows(&site.trouble("shared-truncate", Some("public.hits")).await);
+    site.fix("shared-truncate", "public.hits").await;
+    assert_eq!(site.replica().execute("SELECT id FROM hits ORDER BY id").await, ["3", "11", "12"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_skipped_transaction_leaves_its_tables_incomplete() {
+    let mut site = Site::new(Setup::new(Replica::Postgres)).await;
+    site.everywhere(
+        "CREATE TABLE orders (id int PRIMARY KEY); CREATE TABLE lines (id int PRIMARY KEY);
+         CREATE TABLE others (id int PRIMARY KEY)",
+    )
+    .await;
+    site.at_replica("ALTER TABLE lines ADD CONSTRAINT few CHECK (id < 10)").await;
+    site.at_source("CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    site.start();
+    site.green("the first copy").await;
+
+    site.at_source("INSERT INTO orders VALUES (1); INSERT INTO lines VALUES (10)").await;
+    let trouble = refused(&site, "public.lines").await;
+    let transaction = regex::Regex::new(r"\bx\d+\b").unwrap().find(trouble["text"].as_str().unwrap());
+    site.run(&["skip", transaction.expect("the transaction's name").as_str()]);
+    site.trouble("transaction-skipped", None).await;
+    site.at_replica("ALTER TABLE lines DROP CONSTRAINT few").await;
+
+    site.restart();
+    let wanted = [("public.orders", "incomplete"), ("public.lines", "incomplete"), ("public.others", "running")];
+    let has_states = |status: &Value| wanted.iter().all(|(table, state)| states_of(status, table) == [*state]);
+    site.until("only the transaction's tables are incomplete", |status| has_states(status).then_some(())).await;
+    site.assert_wait_fails();
+    site.fix_all("transaction-skipped").await;
+    site.restart();
+    site.green("the trouble does not come back").await;
+}

@@ -1,0 +1,162 @@
+//! A source goes back in time, and keeps its slot.
+
+use super::setup::{Replica, Setup, WRITER_ROLE};
+use super::site::{Site, until_true};
+use crate::support::postgres::Postgres;
+use std::process::Command;
+
+/// The site is not started.
+async fn new_site(replica: Replica) -> Site {
+    let site = Site::new(Setup { replica_role: "writer", ..Setup::new(replica) }).await;
+    site.everywhere("CREATE TABLE entries (id int PRIMARY KEY)").await;
+    site.at_replica(&format!("{WRITER_ROLE}; GRANT SELECT, INSERT, UPDATE, DELETE ON entries TO writer")).await;
+    site.at_source(
+        "CREATE TABLE unpublished (filler text); INSERT INTO entries VALUES (1);
+         CREATE PUBLICATION untorn FOR TABLE entries",
+    )
+    .await;
+    site
+}
+
+async fn running_site(replica: Replica) -> Site {
+    let mut site = new_site(replica).await;
+    site.start();
+    site.green("the first copy").await;
+    site
+}
+
+/// Copies the data directory, as a disk snapshot does.
+async fn take_image(server: &mut Postgres) {
+    server.stop();
+    let mut copy = Command::new("cp");
+    assert!(copy.args(["-a", "data", "image"]).current_dir(server.socket_folder()).status().unwrap().success());
+    server.start_server().await;
+}
+
+async fn restore_image(server: &mut Postgres) {
+    server.stop();
+    let data = server.socket_folder().join("data");
+    std::fs::remove_dir_all(&data).unwrap();
+    std::fs::rename(server.socket_folder().join("image"), data).unwrap();
+    server.start_server().await;
+}
+
+async fn flushed(server: &Postgres) -> String {
+    server.execute("SELECT pg_current_wal_flush_lsn()").await.remove(0)
+}
+
+/// Writes WAL of which nothing is published.
+async fn write_filler(server: &Postgres) {
+    server.execute("INSERT INTO unpublished SELECT md5(n::text) FROM generate_series(1, 3000) n").await;
+}
+
+async fn write_past(server: &Postgres, position: &str) {
+    while server.execute(&format!("SELECT pg_current_wal_flush_lsn() > '{position}'")).await != ["t"] {
+        write_filler(server).await;
+    }
+}
+
+async fn assert_copied_again(site: &mut Site) {
+    let trouble = site.trouble("source-rewound", None).await;
+    assert_eq!(trouble["server"], "shard-a");
+    site.follow(&trouble).await;
+    site.green(&format!("after {trouble:#}")).await;
+    site.at_source("INSERT INTO entries VALUES (100)").await;
+    site.restart();
+    site.green("the stop is lifted for good").await;
+}
+
+on_both_replicas!(the_stop_outlasts_new_wal_and_a_restart);
+async fn the_stop_outlasts_new_wal_and_a_restart(replica: Replica) {
+    let mut site = running_site(replica).await;
+    take_image(&mut site.sources[0]).await;
+    write_filler(&site.sources[0]).await;
+    site.at_source("INSERT INTO entries VALUES (2)").await;
+    site.green("a commit that will be lost").await;
+    let position = flushed(&site.sources[0]).await;
+    restore_image(&mut site.sources[0]).await;
+    site.trouble("source-rewound", None).await;
+
+    site.at_source("INSERT INTO entries VALUES (3)").await;
+    write_past(&site.sources[0], &position).await;
+    site.at_source("INSERT INTO entries VALUES (4)").await;
+    site.daemon.ask(&["retry"]);
+    site.assert_wait_fails();
+    site.trouble("source-rewound", None).await;
+    site.daemon.kill();
+    site.start();
+    assert_copied_again(&mut site).await;
+}
+
+on_both_replicas!(commits_were_lost_while_untorn_was_stopped);
+async fn commits_were_lost_while_untorn_was_stopped(replica: Replica) {
+    let mut site = running_site(replica).await;
+    take_image(&mut site.sources[0]).await;
+    site.at_source("INSERT INTO entries VALUES (2)").await;
+    site.green("a commit that will be lost").await;
+    site.stop();
+    let position = flushed(&site.sources[0]).await;
+
+    restore_image(&mut site.sources[0]).await;
+    // A commit of the same size may get the lost one's position and xid.
+    site.at_source("INSERT INTO entries VALUES (3)").await;
+    write_past(&site.sources[0], &position).await;
+    site.start();
+    assert_copied_again(&mut site).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_was_lost_but_new_commits_lie_below_the_position() {
+    let mut site = running_site(Replica::Embedded).await;
+    site.at_source("INSERT INTO entries VALUES (2)").await;
+    site.green("the last commit, which the image has").await;
+    take_image(&mut site.sources[0]).await;
+    write_filler(&site.sources[0]).await;
+    let filled = flushed(&site.sources[0]).await;
+    let has_moved = format!("SELECT confirmed_flush_lsn >= '{filled}' FROM pg_replication_slots WHERE NOT temporary");
+    until_true(&site.sources[0], &has_moved).await;
+    site.stop();
+    let position = flushed(&site.sources[0]).await;
+
+    restore_image(&mut site.sources[0]).await;
+    site.at_source("INSERT INTO entries VALUES (3)").await;
+    write_past(&site.sources[0], &position).await;
+    site.start();
+    assert_copied_again(&mut site).await;
+}
+
+async fn promote(standby: &mut Postgres) {
+    standby.start_server().await;
+    assert_eq!(standby.execute("SELECT pg_promote()").await, ["t"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_promotions_choose_the_same_timeline() {
+    let mut site = new_site(Replica::Embedded).await;
+    let mut standbys = [site.sources[0].standby().await, site.sources[0].standby().await];
+    site.start();
+    site.green("the first copy").await;
+    site.stop();
+    // A primary that shuts down sends its standbys everything first.
+    site.sources[0].stop();
+    for standby in &mut standbys {
+        standby.stop();
+        standby.take_over_slot(&site.sources[0], "shard_a");
+    }
+    let [first, second] = standbys;
+
+    site.sources[0] = first;
+    promote(&mut site.sources[0]).await;
+    site.at_source("INSERT INTO entries VALUES (2)").await;
+    site.start();
+    site.green("an ordinary failover").await;
+    site.stop();
+    let position = flushed(&site.sources[0]).await;
+
+    site.sources[0] = second;
+    promote(&mut site.sources[0]).await;
+    site.at_source("INSERT INTO entries VALUES (3)").await;
+    write_past(&site.sources[0], &position).await;
+    site.start();
+    assert_copied_again(&mut site).await;
+}

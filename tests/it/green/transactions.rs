@@ -1,0 +1,58 @@
+//! The replica shows only a part of a transaction, and says so until an operator has taken note.
+
+use super::setup::{Replica, Setup};
+use super::site::Site;
+
+async fn stays_until_dismissed(site: &mut Site, transaction: &str) {
+    site.trouble("transaction-incomplete", None).await;
+    site.restart();
+    let trouble = site.trouble("transaction-incomplete", None).await;
+    assert!(trouble["message"].as_str().unwrap().contains(transaction), "{trouble:#}");
+    site.assert_wait_fails();
+    site.follow(&trouble).await;
+    site.green("it is dismissed").await;
+    site.restart();
+    site.green("it stays dismissed").await;
+}
+
+on_both_replicas!(a_marked_transaction_is_given_up);
+async fn a_marked_transaction_is_given_up(replica: Replica) {
+    let replica_keys = "release = 'atomic'\nparts_within = '1s'";
+    let mut site = Site::new(Setup { replica_keys, ..Setup::new(replica) }).await;
+    site.everywhere("CREATE TABLE accounts (id int PRIMARY KEY, balance int)").await;
+    site.at_source("INSERT INTO accounts VALUES (1, 50); CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    site.start();
+    site.green("the first copy").await;
+
+    site.at_source(
+        r#"UPDATE accounts SET balance = 40;
+           SELECT pg_logical_emit_message(true, 'untorn.part', '{"id": "pay-7", "part": 1, "of": 2}')"#,
+    )
+    .await;
+    stays_until_dismissed(&mut site, "pay-7").await;
+}
+
+on_both_replicas!(a_removed_server_had_a_part);
+async fn a_removed_server_had_a_part(replica: Replica) {
+    let mut site = Site::new(Setup { sources: 2, ..Setup::new(replica) }).await;
+    site.everywhere("CREATE TABLE accounts (id int PRIMARY KEY, balance int)").await;
+    site.at_sources("CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    site.start();
+    site.green("the first copy").await;
+
+    for (source, id) in site.sources.iter().zip([1, 11]) {
+        source.execute(&format!("BEGIN; INSERT INTO accounts VALUES ({id}, 5); PREPARE TRANSACTION 'pay-7'")).await;
+        // Once this later row is shown, untorn has the part.
+        source.execute(&format!("INSERT INTO accounts VALUES ({id} + 1, 0)")).await;
+    }
+    site.green("both parts are prepared").await;
+    site.sources.pop();
+    site.at_source("COMMIT PREPARED 'pay-7'").await;
+    site.daemon.until_waits_for("pay-7", "discovery", None).await;
+
+    site.stop();
+    // A PostgreSQL replica keeps the rows of a removed server.
+    site.at_replica("DELETE FROM accounts WHERE id > 10").await;
+    site.start();
+    stays_until_dismissed(&mut site, "pay-7").await;
+}

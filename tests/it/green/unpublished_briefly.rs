@@ -1,0 +1,86 @@
+//! Rows change while PostgreSQL does not send them under their table's name. No operator is needed.
+
+use super::setup::{Replica, Setup};
+use super::site::Site;
+
+/// What takes `shop.stock` away, its name meanwhile, and what brings it back.
+const ABSENCES: [(&str, &str, &str); 5] = [
+    ("ALTER TABLE shop.stock SET SCHEMA staging", "staging.stock", "ALTER TABLE staging.stock SET SCHEMA shop"),
+    ("ALTER TABLE shop.stock SET UNLOGGED", "shop.stock", "ALTER TABLE shop.stock SET LOGGED"),
+    (
+        "ALTER PUBLICATION untorn SET (publish = 'insert')",
+        "shop.stock",
+        "ALTER PUBLICATION untorn SET (publish = 'insert, update, delete, truncate')",
+    ),
+    ("ALTER TABLE shop.stock RENAME TO loading", "shop.loading", "ALTER TABLE shop.loading RENAME TO stock"),
+    ("ALTER SCHEMA shop RENAME TO closed", "closed.stock", "ALTER SCHEMA closed RENAME TO shop"),
+];
+
+async fn running_site(replica: Replica) -> Site {
+    let mut site = Site::new(Setup::new(replica)).await;
+    site.everywhere("CREATE SCHEMA shop; CREATE TABLE shop.stock (id int PRIMARY KEY, n int)").await;
+    site.at_source(
+        "CREATE SCHEMA staging; INSERT INTO shop.stock SELECT id, 0 FROM generate_series(1, 9) id;
+         CREATE PUBLICATION untorn FOR TABLES IN SCHEMA shop",
+    )
+    .await;
+    site.start();
+    site.green("the first copy").await;
+    site
+}
+
+fn changes(table: &str) -> String {
+    format!(
+        "UPDATE {table} SET n = n + 1; DELETE FROM {table} WHERE id = (SELECT min(id) FROM {table});
+         INSERT INTO {table} SELECT max(id) + 1, 0 FROM {table}"
+    )
+}
+
+on_both_replicas!(within_one_transaction);
+async fn within_one_transaction(replica: Replica) {
+    let site = running_site(replica).await;
+    for (away, name, back) in ABSENCES {
+        // No catalog check can see the table while it is away.
+        site.at_source(&format!("BEGIN; {away}; {}; {back}; COMMIT", changes(name))).await;
+        site.green(away).await;
+    }
+}
+
+on_both_replicas!(while_untorn_is_stopped);
+async fn while_untorn_is_stopped(replica: Replica) {
+    let mut site = running_site(replica).await;
+    for (away, name, back) in ABSENCES {
+        site.stop();
+        for sql in [away, &changes(name), back] {
+            site.at_source(sql).await;
+        }
+        site.start();
+        site.green(away).await;
+    }
+}
+
+on_both_replicas!(partitions_come_and_go_under_a_published_root);
+async fn partitions_come_and_go_under_a_published_root(replica: Replica) {
+    let mut site = Site::new(Setup::new(replica)).await;
+    site.at_replica("CREATE TABLE events (id int PRIMARY KEY)").await;
+    site.at_source(
+        "CREATE TABLE events (id int PRIMARY KEY) PARTITION BY LIST (id);
+         CREATE TABLE events_1 PARTITION OF events FOR VALUES IN (1);
+         CREATE TABLE events_2 PARTITION OF events FOR VALUES IN (2); INSERT INTO events VALUES (1), (2);
+         CREATE TABLE events_3 (id int PRIMARY KEY); INSERT INTO events_3 VALUES (3);
+         CREATE PUBLICATION untorn FOR TABLE events WITH (publish_via_partition_root)",
+    )
+    .await;
+    site.start();
+    site.green("the first copy").await;
+
+    for sql in ["ALTER TABLE events ATTACH PARTITION events_3 FOR VALUES IN (3)", "DROP TABLE events_1"] {
+        site.at_source(sql).await;
+        site.green(sql).await;
+    }
+    site.stop();
+    site.at_source("ALTER TABLE events DETACH PARTITION events_2").await;
+    site.at_source("DELETE FROM events_2; ALTER TABLE events ATTACH PARTITION events_2 FOR VALUES IN (2)").await;
+    site.start();
+    site.green("a partition was emptied while it was detached").await;
+}
