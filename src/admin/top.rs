@@ -392,7 +392,7 @@ mod tests {
         let mut view = View::default();
         let mut status = status::tests::sample();
         status.streams[1].cause =
-            Some(format!("slot {:?} is gone, {} copy it again: untorn recopy", "b", "and ".repeat(20)));
+            Some(format!("slot {:?} is gone, {} copy it again: untorn recopy", "b", "and ".repeat(20)).into());
         view.look(status, Vec::new(), 0.0);
         let mut terminal = Terminal::new(TestBackend::new(60, 30)).unwrap();
         terminal.draw(|frame| view.draw(frame)).unwrap();

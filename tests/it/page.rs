@@ -45,7 +45,9 @@ fn stream(
     StreamStatus {
         name: name.into(),
         state,
-        cause: cause.map(str::to_owned),
+        cause: cause.map(Into::into),
+        tables: Vec::new(),
+        tables_checked_seconds: None,
         received: position,
         durable: position,
         checkpointed: position,
@@ -66,6 +68,7 @@ impl Inspect for Shown {
         let running =
             CopyStatus { state: CopyPhase::Running, rows: 400_000, total: Some(1_600_000), ..CopyStatus::default() };
         Status {
+        problems: Vec::new(),
             leadership: None,
             warnings: Vec::new(),
             ready: self.ready,

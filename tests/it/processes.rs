@@ -261,7 +261,7 @@ async fn a_process_that_hangs_is_named_and_what_does_not_need_it_goes_on() {
     // A replica tablet: the streams that write to it name it.
     world.processes[8].signal("STOP");
     let named = |status: &Status| {
-        let waits = |stream: &StreamStatus| stream.cause.as_ref().is_some_and(|cause| cause.contains("replica-1"));
+        let waits = |stream: &StreamStatus| stream.cause.as_ref().is_some_and(|cause| cause.to_string().contains("replica-1"));
         status.streams.iter().any(waits)
     };
     world.status(&url, "the hung replica tablet is named", named).await;
@@ -272,7 +272,7 @@ async fn a_process_that_hangs_is_named_and_what_does_not_need_it_goes_on() {
     // A source tablet: it holds safe time, and the other streams come on.
     world.processes[5].signal("STOP");
     let named = |status: &Status| {
-        let cause = status.streams[2].cause.as_ref().is_some_and(|cause| cause.contains("shard-2"));
+        let cause = status.streams[2].cause.as_ref().is_some_and(|cause| cause.to_string().contains("shard-2"));
         cause && status.held_by.as_deref() == Some("shard-2")
     };
     let before = world.status(&url, "the hung source tablet is named", named).await;

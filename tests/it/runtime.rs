@@ -277,7 +277,7 @@ async fn a_stopped_stream_says_why_and_the_others_go_on() {
         inspector.query(move |machine, _| (machine.state().streams[1].puller, waits(machine))).await.unwrap()
     };
     let (first, _) = puller_and_wait().await;
-    assert_eq!(inspector.retry().streams, [crate::script::name(1)]);
+    assert_eq!(inspector.retry().await.streams, [crate::script::name(1)]);
     timeout(PATIENCE, async {
         while !matches!(puller_and_wait().await, (puller, Some(Wait::StoppedStream(_))) if puller > first) {
             sleep(Duration::from_millis(5)).await;

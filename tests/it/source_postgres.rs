@@ -332,7 +332,7 @@ async fn a_stream_goes_on_where_it_was_left_over_a_crash_of_the_server() {
             break error;
         }
     };
-    assert!(matches!(&error, SourceError::Retry(text) if text.starts_with("a (127.0.0.1:")), "{error}");
+    assert!(matches!(&error, SourceError::Retry(text) if text.to_string().starts_with("a (127.0.0.1:")), "{error}");
     assert!(matches!(source.flushed().await, Err(SourceError::Retry(_))));
 
     postgres.start_server().await;
@@ -744,7 +744,7 @@ async fn tls_verifies_what_its_mode_asks_for() {
             match source.create_slot().await {
                 Ok(created) => break created,
                 // The session before lets go of the slot when its server process notices.
-                Err(SourceError::Retry(text)) if text.contains("in use") => {
+                Err(SourceError::Retry(text)) if text.message.contains("in use") => {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
                 Err(error) => panic!("{parameters}: {error}"),

@@ -44,6 +44,10 @@ impl StreamProgress {
     pub(super) fn note_lateness(&mut self, batch: &SourceBatch) {
         let without_commits = if batch.upto.term < self.backlog_end.term { self.lateness } else { Duration::ZERO };
         self.lateness = batch.lateness().unwrap_or(without_commits);
+        // The rest of the backlog had nothing for this stream.
+        if batch.head >= self.backlog_end {
+            self.backlog_end = self.backlog_end.min(batch.upto);
+        }
     }
 
     /// Bytes of that WAL behind this position, if there are any.

@@ -42,8 +42,14 @@ impl Coordinator {
             }
             _ => return Err(Refused::Damage(format!("changes of {table} cannot be told, and no copy has them"))),
         }
-        if copy.is_some_and(|copy| copy.shown.is_some() && !copy.is_over()) {
-            distributed::hide(&mut self.log, now, stream, table, false);
+        if let Some(copy) = copy.filter(|copy| copy.shown.is_some() && !copy.is_over()) {
+            // Hiding a part discards everything of it that is older, also a copy that waits to be shown.
+            if copy.state == CopyState::Pending {
+                distributed::hide(&mut self.log, now, stream, table, false);
+            } else {
+                let after = copy.after;
+                self.copy_requests().ask_for_copy(now, stream, table, after, true);
+            }
             self.settle(now);
         }
         Ok(self.log.promise(()))

@@ -155,7 +155,7 @@ async fn ends(source: &CdcSource) -> SourceError {
 /// The text of a stop; every stop names its stream and service.
 fn stop_text(error: SourceError) -> String {
     match error {
-        SourceError::Stop(text) if text.contains("stream shard-a") && text.contains("http://127.0.0.1") => text,
+        SourceError::Stop(text) if text.contains("stream shard-a") && text.contains("http://127.0.0.1") => text.to_string(),
         other => panic!("not a stop that names its stream and service: {other:?}"),
     }
 }

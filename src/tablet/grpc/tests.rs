@@ -409,7 +409,7 @@ async fn every_call_gives_the_tablets_own_error_back() {
 async fn another_name_is_refused_with_the_names_that_there_are() {
     let url = refusing(TabletError::Fenced { held: Epoch(1) }).await;
     let error = GrpcTablet::new(&url, "r7").unwrap().sync().await.unwrap_err();
-    assert_eq!(error, TabletError::Refused("no tablet is named \"r7\" here, only r0".to_owned()));
+    assert_eq!(error, TabletError::Refused("no tablet is named \"r7\" here, only r0".to_owned().into()));
 }
 
 #[tokio::test]

@@ -256,6 +256,8 @@ impl Shown {
             Item::StreamShown { stream, time: from } => {
                 format!("{} takes part from {}", state.stream_name(*stream), time(*from))
             }
+            Item::Incident(item) => format!("{item:?}"),
+            Item::CurrentColumns { table, version } => format!("{table} has the columns of version {version}"),
             Item::Fence(fence) => format!("fence {}", positions(state, &fence.positions)),
             Item::FenceResolved { stream, transactions, position } => {
                 format!("gone from {}: {} by {}", state.stream_name(*stream), list(transactions), at(*position))

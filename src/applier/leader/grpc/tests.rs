@@ -206,9 +206,9 @@ async fn everything_comes_through() {
         StreamState::Copying { rows: 1, total: None },
         StreamState::Copying { rows: 1, total: Some(2) },
         StreamState::Running,
-        StreamState::Waiting { cause: "down".to_owned() },
+        StreamState::Waiting { cause: "down".to_owned().into() },
         StreamState::BackPressure { tablet: "tablet-1".to_owned() },
-        StreamState::Stopped { cause: "damage".to_owned() },
+        StreamState::Stopped { cause: "damage".to_owned().into() },
     ];
     for state in states.clone() {
         assert_eq!(leader.stream_state(SourceTabletId(3), Epoch(8), state).await, Ok(wanted()));
@@ -227,8 +227,8 @@ async fn errors_come_through_as_they_are() {
     let errors = [
         LeaderError::OutOfOrder { held: OpId::new(1, 2), follows: OpId::new(3, 4) },
         LeaderError::Fenced("another puller".to_owned()),
-        LeaderError::Stop("a Commit with different content".to_owned()),
-        LeaderError::Refused("a replica tablet refuses it".to_owned()),
+        LeaderError::Stop("a Commit with different content".to_owned().into()),
+        LeaderError::Refused("a replica tablet refuses it".to_owned().into()),
     ];
     for error in errors {
         let told = Told { refuses_with: Some(error.clone()), ..Told::default() };
