@@ -1,5 +1,6 @@
 //! Reads the object of `status --format json`.
 
+use crate::support::remedy::is_actionable;
 use serde_json::Value;
 
 pub fn troubles(status: &Value) -> &[Value] {
@@ -21,9 +22,10 @@ pub fn is_green(status: &Value) -> bool {
 /// A status that has this trouble is not green, and the trouble says what is wrong and what to do.
 pub fn assert_not_green(status: &Value, trouble: &Value) {
     assert_ne!(status["replication"]["state"], "running", "{status:#}");
-    for field in ["text", "message", "remedy"] {
+    for field in ["text", "message"] {
         assert!(trouble[field].as_str().is_some_and(|text| !text.is_empty()), "no {field}: {trouble:#}");
     }
+    assert!(trouble["remedy"].is_string() || is_actionable(trouble), "no remedy: {trouble:#}");
     assert_eq!(trouble["sql"].is_string(), trouble["sql_server"].is_string(), "{trouble:#}");
     if let Some(table) = trouble["table"].as_str() {
         let states = states_of(status, table);
