@@ -31,6 +31,24 @@ groups:
           description: >-
             The replica lacks its rows, while other tables continue. `untorn status` prints the cause and the fix.
 
+      - alert: UntornReplicaDiffers
+        expr: sum without (state) (untorn_tables{state=~"different|unpublished|incomplete|unchecked"}) > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: Tables of {{ $labels.stream }} may differ from their source
+          description: >-
+            Other tables continue. `untorn status` names the tables, the cause and the fix.
+
+      - alert: UntornTransactionIncomplete
+        expr: untorn_problems{kind=~"transaction-incomplete|transaction-skipped"} > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: A transaction was skipped, or shown without one of its parts
+          description: >-
+            `untorn status` names it, and the command that fixes or accepts it.
+
       - alert: UntornLagGrowing
         expr: untorn_stream_lag_seconds > 2 * 60 and deriv(untorn_stream_lag_seconds[10m]) > 0.1
         for: 5m

@@ -156,8 +156,17 @@ impl Inspected {
         let open =
             seen.incidents.tables.iter().filter(|((stream, _), incident)| *stream == view.stream && incident.is_open);
         let incidents = open.map(|((_, table), incident)| (&**table, &incident.event)).collect();
-        let evidence =
-            Evidence { copies: &view.copies, incidents, progress: &progress, needs_no_check, check, has_check_expired };
+        let blocking = cause.as_ref().and_then(|cause| cause.table.clone());
+        let blocking = blocking.as_deref();
+        let evidence = Evidence {
+            blocking,
+            copies: &view.copies,
+            incidents,
+            progress: &progress,
+            needs_no_check,
+            check,
+            has_check_expired,
+        };
         let installation = Installation { data_dir: &seen.data_dir, reset_sql: self.inspector.reset_sql() };
         StreamStatus {
             name: view.name.clone(),

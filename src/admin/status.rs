@@ -127,7 +127,7 @@ pub enum TableState {
     Different,
     /// It has left the publication.
     Unpublished,
-    /// It lacks changes that were skipped or not published.
+    /// It lacks changes that were refused, skipped or not published.
     Incomplete,
     /// It has not been compared with its source lately. Also a state that only a newer version knows.
     #[serde(other)]

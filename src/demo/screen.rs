@@ -231,6 +231,8 @@ mod tests {
             DemoView { source_tablets: 4, replica_tablets: 3, gate: torn == 0, admin, ..DemoView::default() };
         let position = Position::OpId(OpId::ZERO);
         let streams = ["source-1", "source-2", "source-3"].map(|name| StreamStatus {
+            tables: Vec::new(),
+            tables_checked_seconds: None,
             name: name.into(),
             state: StreamCondition::Running,
             cause: None,
@@ -253,6 +255,7 @@ mod tests {
             ..Numbers::default()
         };
         let status = Status {
+            problems: Vec::new(),
             leadership: None,
             warnings: Vec::new(),
             ready: true,

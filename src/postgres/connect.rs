@@ -113,10 +113,10 @@ mod tests {
     fn a_server_is_named_by_its_hosts_and_database() {
         let target = |url: &str| Target::parse("a", url, None);
         assert_eq!(
-            target("postgres://u:p@10.0.0.1:5433/app?sslmode=disable").unwrap().label(),
+            target("postgres://u:p@10.0.0.1:5433/app?sslmode=disable").unwrap().label().label,
             "a (10.0.0.1:5433/app)"
         );
-        assert_eq!(target("postgres://u@h1:5433,h2:5434").unwrap().label(), "a (h1:5433,h2:5434/u)");
+        assert_eq!(target("postgres://u@h1:5433,h2:5434").unwrap().label().label, "a (h1:5433,h2:5434/u)");
         assert!(target("http://u@h/app").err().unwrap().contains("URL"));
     }
 

@@ -250,6 +250,35 @@ tests:
               description: >-
                 The replica lacks its rows, while other tables continue. `untorn status` prints the cause and the fix.
 
+  - name: a table differs from its source, and a transaction was shown in part
+    interval: 1m
+    input_series:
+      - series: untorn_tables{stream="shard-a",state="running"}
+        values: 9x14
+      - series: untorn_tables{stream="shard-a",state="unpublished"}
+        values: 0 1 1 0 1x10
+      - series: untorn_problems{kind="transaction-incomplete"}
+        values: 0 1 1 0 1x10
+    alert_rule_test:
+      - { eval_time: 6m, alertname: UntornReplicaDiffers, exp_alerts: [] }
+      - { eval_time: 6m, alertname: UntornTransactionIncomplete, exp_alerts: [] }
+      - eval_time: 10m
+        alertname: UntornReplicaDiffers
+        exp_alerts:
+          - exp_labels: { severity: critical, stream: shard-a }
+            exp_annotations:
+              summary: Tables of shard-a may differ from their source
+              description: >-
+                Other tables continue. `untorn status` names the tables, the cause and the fix.
+      - eval_time: 10m
+        alertname: UntornTransactionIncomplete
+        exp_alerts:
+          - exp_labels: { severity: warning, kind: transaction-incomplete }
+            exp_annotations:
+              summary: A transaction was skipped, or shown without one of its parts
+              description: >-
+                `untorn status` names it, and the command that fixes or accepts it.
+
   - name: a daemon on the shared log neither leads nor hears a leader
     interval: 1m
     input_series:

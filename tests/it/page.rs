@@ -68,7 +68,7 @@ impl Inspect for Shown {
         let running =
             CopyStatus { state: CopyPhase::Running, rows: 400_000, total: Some(1_600_000), ..CopyStatus::default() };
         Status {
-        problems: Vec::new(),
+            problems: Vec::new(),
             leadership: None,
             warnings: Vec::new(),
             ready: self.ready,

@@ -261,7 +261,8 @@ async fn a_process_that_hangs_is_named_and_what_does_not_need_it_goes_on() {
     // A replica tablet: the streams that write to it name it.
     world.processes[8].signal("STOP");
     let named = |status: &Status| {
-        let waits = |stream: &StreamStatus| stream.cause.as_ref().is_some_and(|cause| cause.to_string().contains("replica-1"));
+        let waits =
+            |stream: &StreamStatus| stream.cause.as_ref().is_some_and(|cause| cause.to_string().contains("replica-1"));
         status.streams.iter().any(waits)
     };
     world.status(&url, "the hung replica tablet is named", named).await;

@@ -153,11 +153,12 @@ async fn a_refused_decision_stops_its_streams_by_name_until_it_is_taken() {
     let _puller = puller(&world, tablets, &url, "the puller").await;
     world.finish();
     let refused = |status: &Status| {
-        let cause = |cause: &String| cause.contains("replica tablet replica-0: ") && cause.contains("\"note\" does not exist");
-        status
-            .streams
-            .iter()
-            .any(|stream| stream.state == StreamCondition::Stopped && stream.cause.as_ref().is_some_and(|found| cause(&found.to_string())))
+        let cause =
+            |cause: &String| cause.contains("replica tablet replica-0: ") && cause.contains("\"note\" does not exist");
+        status.streams.iter().any(|stream| {
+            stream.state == StreamCondition::Stopped
+                && stream.cause.as_ref().is_some_and(|found| cause(&found.to_string()))
+        })
     };
     until(&leader, "stopped by name", refused).await;
     // Which transactions the tablet has a part of depends on whose records came first.
@@ -182,7 +183,12 @@ async fn a_tablet_that_takes_no_decisions_pauses_pullers_elsewhere_and_memory_st
     let held = async || leader.inspector().query(|machine, _| machine.state().transactions.len()).await.unwrap();
     let paused = |status: &Status| {
         let cause = "its writes wait for replica-0";
-        status.streams.iter().filter(|stream| stream.cause.as_ref().is_some_and(|found| found.to_string() == cause)).count() == 2
+        status
+            .streams
+            .iter()
+            .filter(|stream| stream.cause.as_ref().is_some_and(|found| found.to_string() == cause))
+            .count()
+            == 2
     };
     let going = async {
         while !paused(&status(&leader).await) {
@@ -212,10 +218,10 @@ async fn two_who_pull_one_stream_do_not_take_it_from_each_other_for_ever() {
     let second = puller(&world, tablets, &url, "the second").await;
     let yields = |status: &Status| {
         let cause = |cause: &String| cause.contains("the second pulls stream");
-        status
-            .streams
-            .iter()
-            .all(|stream| stream.state == StreamCondition::Waiting && stream.cause.as_ref().is_some_and(|found| cause(&found.to_string())))
+        status.streams.iter().all(|stream| {
+            stream.state == StreamCondition::Waiting
+                && stream.cause.as_ref().is_some_and(|found| cause(&found.to_string()))
+        })
     };
     let told = until(&first, "named who has its streams", yields).await;
     assert_eq!((told.role, told.epoch), (DaemonRole::Standby, Epoch(1)));

@@ -16,6 +16,8 @@ pub(super) struct Evidence<'a> {
     pub(super) needs_no_check: bool,
     pub(super) check: Option<&'a StreamCheck>,
     pub(super) has_check_expired: bool,
+    /// The table that holds the stream up.
+    pub(super) blocking: Option<&'a str>,
 }
 
 impl Evidence<'_> {
@@ -49,6 +51,7 @@ impl Evidence<'_> {
             }
             (_, Some(_), Some(TableCheck::Incident(problem))) => return (TableState::Incomplete, Some(problem)),
             (_, None, Some(TableCheck::Different(problem))) => return (TableState::Different, Some(problem)),
+            _ if self.blocking == Some(table) => TableState::Incomplete,
             (_, None, Some(TableCheck::Same)) if !self.has_check_expired => TableState::Running,
             (_, None, None) if self.needs_no_check => TableState::Running,
             _ => TableState::Unchecked,

@@ -13,6 +13,7 @@ use crate::coordinator::{CommitOrder, StreamPhase};
 use crate::flow::{Backoff, BatchRouter, Opening};
 use crate::limits::{PULLER_SAYS_EVERY_MS, RAN_WELL_MS, RETRY_FIRST_MS, RETRY_LAST_MS, STOPPED_RETRY_MS, TICK_MS};
 use crate::metrics::{STREAM, STREAM_RECONNECTS};
+use crate::problem::Kind;
 use crate::record::{Epoch, OpId, ReplicaTabletId, SourceTabletId};
 use crate::source::postgres::decoding::frame::lsn;
 use crate::source::{NewSlot, Resume, SlotCreationGuard, SlotHolder, SourceError};
@@ -102,9 +103,9 @@ impl Puller {
         let stopped = |cause| (StreamState::Stopped { cause }, Duration::from_millis(STOPPED_RETRY_MS));
         Ok(match error {
             SessionError::Ended(ended) => return Err(ended),
-            SessionError::Stop(cause) => stopped(cause),
+            SessionError::Stop(cause) if cause.kind != Kind::SourceRewound => stopped(cause),
             // Asking costs nothing, and it is to go on as soon as it may.
-            SessionError::StandStill(cause) => {
+            SessionError::Stop(cause) | SessionError::StandStill(cause) => {
                 (StreamState::Stopped { cause }, Duration::from_millis(PULLER_SAYS_EVERY_MS))
             }
             SessionError::LacksRow(table, cause) => match (opened, self.context.is_elsewhere()) {
@@ -150,6 +151,11 @@ impl Puller {
         if opened.commit_order == CommitOrder::CommonClock {
             // The copier may ask for rows before the stream is open.
             self.context.source.follows(&opened.resume.identity);
+        }
+        // The leader has lifted a stored stop, and would store it again.
+        if matches!(self.context.progress().state, StreamState::Stopped { cause } if cause.kind == Kind::SourceRewound)
+        {
+            self.context.report_state(StreamState::NotPolled);
         }
         // Until there is news, the leader hears what it heard before.
         self.context.set_opened(Arc::clone(&opened));

@@ -202,7 +202,7 @@ fn what_cannot_be_true_stops_by_name() {
     let involved = Involved::Listed(vec![InvolvedTablet { tablet: "gone".into(), records: None }]);
     let commit = Record::Commit { transaction: id(2), branch: None, time: HybridTime::MIN, involved };
     let error = BatchRouter::new(opening(2, Vec::new())).push(batch(vec![(at(1), commit)])).unwrap_err();
-    assert!(error.contains("\"gone\""), "{error}");
+    assert!(error.message.contains("\"gone\""), "{error}");
 }
 
 #[test]
@@ -218,7 +218,7 @@ fn outside_of_chunks_a_fill_from_another_tablet_stops_by_name_unless_nothing_is_
     };
     BatchRouter::new(opening(2, Vec::new())).push(moved(Cell::Null)).unwrap();
     let error = BatchRouter::new(opening(2, Vec::new())).push(moved(Cell::Unchanged)).unwrap_err();
-    assert!(error.contains("on another replica tablet"), "{error}");
+    assert!(error.message.contains("on another replica tablet"), "{error}");
 }
 
 #[test]

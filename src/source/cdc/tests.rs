@@ -155,7 +155,11 @@ async fn ends(source: &CdcSource) -> SourceError {
 /// The text of a stop; every stop names its stream and service.
 fn stop_text(error: SourceError) -> String {
     match error {
-        SourceError::Stop(text) if text.contains("stream shard-a") && text.contains("http://127.0.0.1") => text.to_string(),
+        SourceError::Stop(text)
+            if text.message.contains("stream shard-a") && text.message.contains("http://127.0.0.1") =>
+        {
+            text.to_string()
+        }
         other => panic!("not a stop that names its stream and service: {other:?}"),
     }
 }
@@ -450,7 +454,7 @@ async fn statuses_stop_or_are_tried_again() {
     for code in [Code::Unavailable, Code::Aborted, Code::ResourceExhausted, Code::Internal, Code::Unknown] {
         let (source, _) = scripted(vec![Err(Status::new(code, "because"))]).await;
         let error = ends(&source).await;
-        assert!(matches!(&error, SourceError::Retry(text) if text.contains("stream shard-a")), "{error:?}");
+        assert!(matches!(&error, SourceError::Retry(text) if text.message.contains("stream shard-a")), "{error:?}");
     }
 }
 
@@ -459,7 +463,10 @@ async fn a_service_that_is_down_is_tried_again() {
     let (listener, url) = listen().await;
     drop(listener);
     let error = ends(&source_at(&url)).await;
-    assert!(matches!(&error, SourceError::Retry(text) if text.contains(&url) && text.contains("refused")), "{error:?}");
+    assert!(
+        matches!(&error, SourceError::Retry(text) if text.message.contains(&url) && text.message.contains("refused")),
+        "{error:?}"
+    );
 }
 
 /// A server that answers every call with these bytes.

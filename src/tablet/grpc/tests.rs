@@ -219,7 +219,7 @@ fn error() -> impl Strategy<Value = TabletError> {
         }),
         any::<u64>().prop_map(|held| TabletError::Fenced { held: Epoch(held) }),
         any::<String>().prop_map(TabletError::ChunksLost),
-        any::<String>().prop_map(TabletError::Refused),
+        any::<String>().prop_map(|why| TabletError::Refused(why.into())),
         any::<(String, String, u32)>().prop_map(|(table, key, first)| TabletError::WrittenTwice {
             table,
             key,
@@ -231,7 +231,7 @@ fn error() -> impl Strategy<Value = TabletError> {
             key
         }),
         any::<(String, String)>().prop_map(|(asked, kept)| TabletError::TooOld { asked, kept }),
-        any::<String>().prop_map(TabletError::Indeterminate),
+        any::<String>().prop_map(|why| TabletError::Indeterminate(why.into())),
         any::<String>().prop_map(TabletError::Poisoned),
     ]
 }
@@ -417,7 +417,7 @@ async fn a_server_that_is_gone_leaves_the_outcome_open() {
     let (listener, url) = listen().await;
     drop(listener);
     let error = GrpcTablet::new(&url, "r0").unwrap().sync().await.unwrap_err();
-    assert!(matches!(&error, TabletError::Indeterminate(why) if why.contains(&url)), "{error}");
+    assert!(matches!(&error, TabletError::Indeterminate(why) if why.message.contains(&url)), "{error}");
 }
 
 /// A copied row with a key of so many bytes.
@@ -446,7 +446,7 @@ async fn a_row_above_other_messages_arrives() {
 async fn a_batch_above_a_message_is_refused_before_it_is_sent() {
     let url = refusing(TabletError::Fenced { held: Epoch(1) }).await;
     let error = GrpcTablet::new(&url, "r0").unwrap().copy_rows(copied_row(GRPC_ROWS_BYTES_MAX)).await.unwrap_err();
-    assert!(matches!(&error, TabletError::Refused(why) if why.contains("above the 1140850688")), "{error}");
+    assert!(matches!(&error, TabletError::Refused(why) if why.message.contains("above the 1140850688")), "{error}");
 }
 
 #[tokio::test]

@@ -52,9 +52,12 @@ async fn a_check_reads_another_table() {
     for transaction in [
         format!("INSERT INTO sizes VALUES ('m'); {}", add(2, "m")),
         format!("{}; INSERT INTO sizes VALUES ('l'); {}", add(3, "s"), add(4, "l")),
-        format!("{}; DELETE FROM sizes WHERE name = 's'", add(5, "s")),
     ] {
         site.at_source(&transaction).await;
         site.green(&transaction).await;
     }
+
+    // A table with the check is written last, so a value that the same transaction deletes afterwards is gone by then.
+    site.at_source("INSERT INTO boots VALUES (5, 's'); DELETE FROM sizes WHERE name = 's'").await;
+    site.fix("row-refused", "public.boots").await;
 }

@@ -96,6 +96,8 @@ impl Site {
     /// Waits for a trouble of this kind, and checks that the status which has it is not green.
     pub async fn trouble(&self, kind: &str, table: Option<&str>) -> Value {
         let fits = |trouble: &&Value| trouble["kind"] == kind && table.is_none_or(|table| trouble["table"] == table);
+        // A type's definition is added once the source's catalog has been read.
+        let fits = |trouble: &&Value| fits(trouble) && (kind != "type-missing" || remedy::is_actionable(trouble));
         self.until(&format!("a trouble {kind} of {table:?}"), |status| {
             let trouble = troubles(status).iter().find(fits)?;
             assert_not_green(status, trouble);

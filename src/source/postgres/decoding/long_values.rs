@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn a_server_that_gives_up_is_understood() {
-        let failure = |code: &str, message: &str| Failure { code: code.into(), message: message.into() };
+        let failure = |code: &str, message: &str| Failure::new(code, message);
         assert!(is_too_long(&failure("XX000", "invalid memory alloc request size 1080000003")));
         assert!(is_too_long(&failure("54000", "string buffer exceeds maximum allowed length (1073741823 bytes)")));
         assert!(!is_too_long(&failure("XX000", "cache lookup failed for type 7")));

@@ -303,10 +303,12 @@ mod tests {
     #[test]
     fn what_does_not_fit_is_an_error() {
         let shape = shape(ReplicaIdentity::Key);
-        assert!(shape.delete(TupleData::new(vec![]), "a").unwrap_err().cause.contains("0 columns"));
-        assert!(shape.delete(tuple(["-", "b", "c"]), "a").unwrap_err().cause.contains("NULL"));
-        assert!(shape.update(None, tuple(["~", "b", "c"]), "a", (7, 0)).unwrap_err().cause.contains("not sent"));
+        assert!(shape.delete(TupleData::new(vec![]), "a").unwrap_err().cause.message.contains("0 columns"));
+        assert!(shape.delete(tuple(["-", "b", "c"]), "a").unwrap_err().cause.message.contains("NULL"));
+        assert!(
+            shape.update(None, tuple(["~", "b", "c"]), "a", (7, 0)).unwrap_err().cause.message.contains("not sent")
+        );
         let binary = TupleData::new(vec![ColumnData::binary(vec![1]), ColumnData::null(), ColumnData::null()]);
-        assert!(shape.delete(binary, "a").unwrap_err().cause.contains("as text"));
+        assert!(shape.delete(binary, "a").unwrap_err().cause.message.contains("as text"));
     }
 }

@@ -78,9 +78,12 @@ impl<S: Store> PostgresTablet<S> {
         // The error does not name the table's schema.
         let tables: Vec<String> =
             self.staging.learned().await.into_iter().flatten().map(|schema| schema.name).collect();
-        match remedy::table_grants(&mut session.current_session().sql, &tables).await {
-            Ok(grants) if !grants.is_empty() => TabletError::Refused(problem.clone().with_sql(grants)),
-            _ => error,
+        let grants = remedy::table_grants(&mut session.current_session().sql, &tables).await.unwrap_or_default();
+        let (mut grants, tables): (Vec<_>, Vec<_>) = grants.into_iter().unzip();
+        grants.dedup();
+        match tables.first() {
+            Some(table) => TabletError::Refused(problem.clone().of_table(table).with_sql(grants.join("\n"))),
+            None => error,
         }
     }
 }

@@ -3,8 +3,10 @@
 
 use super::onward_publication;
 use crate::postgres::{Failure, Sql, quote};
-use crate::problem::{Kind, Problem};
+use crate::problem::{Details, Kind, Problem};
 use crate::tablet::postgres::error::NO_ROW;
+use crate::tablet::postgres::tables::catalogue::catalogued;
+use crate::tablet::postgres::tables::find::other_types;
 use crate::tablet::postgres::tables::names::quoted;
 use crate::tablet::postgres::tables::shape::TableShape;
 use std::collections::BTreeSet;
@@ -78,6 +80,18 @@ pub(crate) async fn advise(
         "22P05" => {
             problem.with_remedy("the encoding of this database lacks a character; one with ENCODING 'UTF8' has all")
         }
+        code if code.starts_with("22") => {
+            let held = catalogued(sql, table).await?;
+            let alter = |(name, _, wanted): (String, String, String)| {
+                format!("ALTER TABLE {table} ALTER COLUMN {name} TYPE {0} USING {name}::text::{0};", quote(&wanted))
+            };
+            let fixes: Vec<String> = held.iter().flat_map(|held| other_types(&shape.schema, held)).map(alter).collect();
+            if fixes.is_empty() {
+                return Ok(problem);
+            }
+            let problem = Problem::from(Details { kind: Kind::ColumnType, ..problem.into_details() });
+            problem.with_remedy("the source has sent it for a column of another type").with_sql(fixes.join("\n"))
+        }
         NO_ROW => problem.with_remedy("put the row back"),
         _ => problem,
     })
@@ -96,16 +110,16 @@ pub(crate) async fn not_empty(sql: &mut Sql, quoted: &str, rows: &str) -> Result
     Ok(Problem::new(Kind::TableNotEmpty, message).with_sql(fix))
 }
 
-/// The privileges that the role lacks on these tables, as statements.
-pub(crate) async fn table_grants(sql: &mut Sql, tables: &[String]) -> Result<String, Failure> {
+/// The statements that grant the privileges which the role lacks on these tables, each with its table.
+pub(crate) async fn table_grants(sql: &mut Sql, tables: &[String]) -> Result<Vec<(String, String)>, Failure> {
     let query = "
         WITH t AS (SELECT c.oid, n.oid AS schema, n.nspname, c.relname
                    FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
                    WHERE n.nspname || '.' || c.relname = ANY ($1))
-        SELECT pg_catalog.format('GRANT USAGE ON SCHEMA %I TO %I;', nspname, current_user) FROM t
+        SELECT pg_catalog.format('GRANT USAGE ON SCHEMA %I TO %I;', nspname, current_user), nspname || '.' || relname FROM t
         WHERE NOT pg_catalog.has_schema_privilege(schema, 'USAGE')
-        UNION SELECT pg_catalog.format('GRANT SELECT, INSERT, UPDATE, DELETE ON %I.%I TO %I;', nspname, relname, current_user)
+        UNION SELECT pg_catalog.format('GRANT SELECT, INSERT, UPDATE, DELETE ON %I.%I TO %I;', nspname, relname, current_user), nspname || '.' || relname
         FROM t, pg_catalog.unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) p WHERE NOT pg_catalog.has_table_privilege(t.oid, p)
         ORDER BY 1";
-    Ok(sql.query(query, &[&tables]).await?.iter().map(|row| row.get::<_, &str>(0)).collect::<Vec<_>>().join("\n"))
+    Ok(sql.query(query, &[&tables]).await?.iter().map(|row| (row.get(0), row.get(1))).collect())
 }

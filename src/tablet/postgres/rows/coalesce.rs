@@ -385,6 +385,7 @@ mod tests {
         let (integer_key, other_unique) = (true, false);
         let (acts, leaves_out, unlogged) = (false, false, false);
         let shape = TableShape {
+            reads_others: false,
             schema,
             quoted,
             rows,

@@ -557,7 +557,7 @@ fn what_cannot_be_told_is_asked_for_at_the_end_of_its_transaction() {
     let left_out = bench.assembler.left_out(&commit(200));
     let [(UntoldChange { table, cause, is_of_row: false }, Some(end))] = &left_out[..] else { panic!("{left_out:?}") };
     assert_eq!((table.as_str(), *end), ("public.accounts", OpId::end_of_term(200)));
-    assert!(cause.contains("public.accounts: 0 columns"), "{cause}");
+    assert!(cause.message.contains("public.accounts: 0 columns"), "{cause}");
     // Nothing of what was taken before, or was rolled back.
     assert_eq!(bench.assembler.left_out(&commit(100)), []);
     let mut bench = Bench::new();
