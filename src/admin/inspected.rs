@@ -127,7 +127,8 @@ impl Inspected {
                 "it joins: its tables appear when all are copied and earlier prepared transactions have ended".into(),
             );
         }
-        if !view.slot_stands && self.lsn && cause.as_ref().is_some_and(|cause| cause.kind == Kind::Starting) {
+        let awaits_slot = !view.slot_stands && self.lsn && self.inspector.has_puller(view.stream);
+        if awaits_slot && cause.as_ref().is_some_and(|cause| cause.kind == Kind::Starting) {
             let waits = Problem::new(
                 Kind::Starting,
                 "its slot is being created, which waits for the transactions that are open at its server",

@@ -280,6 +280,12 @@ impl Inspector {
         .unwrap_or_default()
     }
 
+    /// Whether a puller of the stream has been heard of lately; `false` where another process leads.
+    #[must_use]
+    pub fn has_puller(&self, stream: SourceTabletId) -> bool {
+        self.local_leader.as_ref().is_some_and(|leader| leader.pullers.borrow().is_alive(stream, self.clock.now()))
+    }
+
     /// When a stream's source answered last, as far as its puller's word goes, wherever that lives; when it was asked first, where
     /// it never did. `None` where another process leads.
     #[must_use]

@@ -6,7 +6,7 @@
 
 use super::host::Clock;
 use super::inspector::LeaderView;
-use super::leader::LeaderCommand;
+use super::leader::{LeaderCommand, StreamState};
 use super::pull::StreamContext;
 use crate::coordinator::{Coordinator, IncidentItem, TableCopy, TableEvent, TableIncident};
 use crate::limits::TABLE_CHECK_TICK;
@@ -82,6 +82,11 @@ fn copies(coordinator: &Coordinator) -> impl Iterator<Item = (SourceTabletId, &T
     live.flat_map(|record| record.copies.iter().map(|copy| (record.stream, copy)))
 }
 
+/// A stopped stream does not read its publication, from which the replica learns how to create a missing type.
+fn awaits_type_definition(state: &StreamState) -> bool {
+    matches!(state, StreamState::Stopped { cause } if cause.kind == Kind::TypeMissing && cause.sql.is_none())
+}
+
 pub(super) struct TableChecker {
     view: LeaderView,
     streams: Vec<Arc<StreamContext>>,
@@ -135,8 +140,9 @@ impl TableChecker {
         let differs = |same: fn(&Defined, &Defined) -> bool| {
             self.defined.iter().any(|(name, now)| before.get(name).is_none_or(|before| !same(before, now)))
         };
-        let is_due = differs(|before, now| before.as_of == now.as_of);
-        let is_redefined = differs(|before, now| Arc::ptr_eq(&before.tables, &now.tables));
+        let lacks_definition = self.streams.iter().any(|context| awaits_type_definition(&context.progress().state));
+        let is_due = lacks_definition || differs(|before, now| before.as_of == now.as_of);
+        let is_redefined = lacks_definition || differs(|before, now| Arc::ptr_eq(&before.tables, &now.tables));
         if !is_due && self.is_settled {
             return Ok(());
         }

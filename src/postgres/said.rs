@@ -252,8 +252,11 @@ mod tests {
     }
 
     #[test]
-    fn what_decides_is_english() {
+    fn what_decides_is_the_same_in_every_language() {
         let gone = [(b'C', "42704"), (b'M', "Publikation »untorn« existiert nicht"), (b'R', "get_publication_oid")];
-        assert_eq!(told(&gone), "publication not found (Publikation »untorn« existiert nicht)");
+        let mut said = Said::default();
+        gone.iter().for_each(|(kind, value)| said.field(*kind, value));
+        let failure = said.failure();
+        assert_eq!((&*failure.code, &*failure.origin.routine), ("42704", "get_publication_oid"));
     }
 }

@@ -26,7 +26,7 @@ fn usage_exits_2() {
         assert_eq!(code(&untorn(args)), 2, "{args:?}");
     }
     assert_eq!(code(&untorn(&["--version"])), 0);
-    assert_eq!(untorn(&["version"]).stdout, untorn(&["--version"]).stdout);
+    assert!(untorn(&["version"]).stdout.starts_with(&untorn(&["--version"]).stdout));
 }
 
 #[test]

@@ -97,11 +97,12 @@ fn differences(report: &Value) -> BTreeMap<String, Vec<String>> {
     all
 }
 
-/// Changes rows of a server behind the replica's back: in this transaction the publication says nothing of them.
+/// Changes rows of a server behind the replica's back: logical decoding skips a table that the catalog marks as the
+/// transient heap of a rewrite. untorn would notice a change of the publication, and copy the tables again.
 pub(crate) async fn damage(server: &Postgres, sql: &str) {
-    let publish = |what: &str| format!("ALTER PUBLICATION untorn SET (publish = '{what}');");
-    let all = publish("insert, update, delete, truncate");
-    server.execute(&format!("BEGIN; {} {sql}; {all} COMMIT", publish(""))).await;
+    let tables = "relkind = 'r' AND relnamespace = 'public'::regnamespace";
+    let mark = |with: &str| format!("UPDATE pg_class SET relrewrite = {with} WHERE {tables};");
+    server.execute(&format!("BEGIN; {} {sql}; {} COMMIT", mark("oid"), mark("0"))).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

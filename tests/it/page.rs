@@ -24,8 +24,8 @@ const PATIENCE: Duration = Duration::from_secs(120);
 /// A gid that would be a script if the page took it for markup.
 const GID: &str = "<img src=x onerror=\"document.title='torn'\">";
 
-/// The same in what a server may have said, with SQL.
-const CAUSE: &str = "<img src=x onerror=\"document.title='torn'\"> is missing; run there:\nSELECT '<b>';";
+/// The same in what a server may have said.
+const CAUSE: &str = "<img src=x onerror=\"document.title='torn'\"> is missing";
 
 /// A daemon that has one stream of each kind, and one transaction that waits.
 struct Shown {
@@ -45,7 +45,7 @@ fn stream(
     StreamStatus {
         name: name.into(),
         state,
-        cause: cause.map(Into::into),
+        cause: cause.map(|cause| untorn::problem::Problem::from(cause).with_sql("SELECT '<b>';")),
         tables: Vec::new(),
         tables_checked_seconds: None,
         received: position,

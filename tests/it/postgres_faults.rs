@@ -8,7 +8,7 @@ use std::time::Duration;
 
 const TABLE: &str = "CREATE TABLE t (id int PRIMARY KEY, v text); CREATE PUBLICATION untorn FOR ALL TABLES";
 
-/// Waits until the first stream does not run, and its cause holds all of this in one line.
+/// Waits until the first stream does not run, and its cause holds all of this: in one line, and SQL below it.
 async fn until_cause(daemon: &Daemon, state: &str, parts: &[&str]) {
     let status = daemon
         .until_status(&format!("{state} because of {parts:?}"), |status| {
@@ -18,7 +18,8 @@ async fn until_cause(daemon: &Daemon, state: &str, parts: &[&str]) {
         })
         .await;
     let cause = status["streams"][0]["cause"].as_str().unwrap();
-    assert!(!cause.contains('\n') && cause.contains("shard-a"), "{cause}");
+    let sentence = cause.split_once("; run there:\n").map_or(cause, |(sentence, _sql)| sentence);
+    assert!(!sentence.contains('\n') && sentence.contains("shard-a"), "{cause}");
     assert_eq!(daemon.ask(&["status"]).status.code(), Some(0));
 }
 

@@ -66,6 +66,9 @@ impl VerifyReport {
     }
 }
 
+/// The rows of one table that the text names, so that the other tables stay on the screen.
+const PRINTED_MAX: usize = 20;
+
 impl fmt::Display for TableReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { table, source_rows, replica_rows, .. } = self;
@@ -75,8 +78,11 @@ impl fmt::Display for TableReport {
         let count = self.differences.len();
         let more = if self.more { ", and there are more" } else { "" };
         writeln!(f, "{table}: {count} rows differ{more} (source {source_rows} rows, replica {replica_rows})")?;
-        for difference in &self.differences {
+        for difference in self.differences.iter().take(PRINTED_MAX) {
             writeln!(f, "  {difference}")?;
+        }
+        if count > PRINTED_MAX {
+            writeln!(f, "  and {} more, which --format json lists", count - PRINTED_MAX)?;
         }
         for row in &self.unsettled {
             writeln!(f, "  not settled: {row}")?;
@@ -128,6 +134,10 @@ mod tests {
              public.b: equal, 9 rows\n"
         );
         assert_eq!(report.summary(), "1 of 2 tables differ");
+        let many = vec![difference(DifferenceKind::Missing, "1"); 23];
+        let many =
+            TableReport::new("public.a".into(), Verdict { differing: 23, ..Verdict::default() }, many).to_string();
+        assert!(many.lines().count() == 22 && many.ends_with("and 3 more, which --format json lists\n"), "{many}");
         let json = serde_json::to_value(&report).unwrap();
         assert_eq!(json["tables"][0]["differences"][0]["kind"], "missing");
         assert_eq!((&json["equal"], &json["tables"][0]["at"]), (&false.into(), &"0".into()));

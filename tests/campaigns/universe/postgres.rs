@@ -325,7 +325,7 @@ impl SimStream {
     }
 
     fn say(&mut self, from: From, at: HybridTime, message: Message) -> Result<(), SourceError> {
-        self.assembler.message(from, at, message).map_err(SourceError::Stop)
+        self.assembler.message(from, at, message).map_err(|cause| SourceError::Stop(cause.into()))
     }
 
     fn changes(&mut self, at: HybridTime, changes: &[Change], sub_xid: u32, wal_at: u64) -> Result<(), SourceError> {

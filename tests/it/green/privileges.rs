@@ -48,10 +48,16 @@ async fn the_replica_role_may_not_write() {
     for (revoke, write) in [
         ("REVOKE DELETE ON shop.items FROM writer", "DELETE FROM shop.items WHERE id = 2"),
         ("REVOKE USAGE ON SCHEMA shop FROM writer", "INSERT INTO shop.items VALUES (3, 0)"),
-        ("ALTER TABLE shop.items ENABLE ROW LEVEL SECURITY", "UPDATE shop.items SET n = 1"),
     ] {
         site.at_replica(revoke).await;
         site.at_source(write).await;
         site.fix("replica-privilege", "shop.items").await;
     }
+
+    // The server names the table in its message only, and the remedy is the role's.
+    site.at_replica("ALTER TABLE shop.items ENABLE ROW LEVEL SECURITY").await;
+    site.at_source("UPDATE shop.items SET n = 1").await;
+    let trouble = site.trouble("replica-privilege", None).await;
+    site.follow(&trouble).await;
+    site.green("after BYPASSRLS").await;
 }

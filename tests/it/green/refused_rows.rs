@@ -97,8 +97,10 @@ async fn one_of_two_sources_truncates() {
 
     // The skipped transaction writes another table, too, which must not be left short.
     site.at_source("TRUNCATE hits; INSERT INTO hits VALUES (3); INSERT INTO purges VALUES (1)").await;
-    assert_writes_no_rows(&site.trouble("shared-truncate", Some("public.hits")).await);
-    site.fix("shared-truncate", "public.hits").await;
+    let trouble = site.trouble("shared-truncate", Some("public.hits")).await;
+    assert_writes_no_rows(&trouble);
+    site.follow(&trouble).await;
+    site.fix("transaction-skipped", "public.purges").await;
     assert_eq!(site.replica().execute("SELECT id FROM hits ORDER BY id").await, ["3", "11", "12"]);
 }
 

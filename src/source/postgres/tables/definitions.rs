@@ -13,28 +13,40 @@ const PARTITIONS: &str = "
     JOIN pg_catalog.pg_class p ON p.oid = i.inhparent JOIN pg_catalog.pg_namespace n ON n.oid = p.relnamespace
     WHERE c.oid = ANY ($1) AND c.relpartbound IS NOT NULL";
 
-/// A domain counts as its base type, as in the transaction log, and an array as its element.
+/// For each of these types, the statements that create it and the types that it is made of, those first. A part may
+/// exist already, and is skipped then.
 const CREATE_TYPES: &str = "
-    WITH RECURSIVE below(top, type) AS (
-        SELECT oid, oid FROM pg_catalog.pg_type WHERE oid = ANY ($1) AND oid >= 16384
-        UNION ALL SELECT b.top, CASE t.typtype WHEN 'd' THEN t.typbasetype ELSE t.typelem END
-        FROM below b JOIN pg_catalog.pg_type t ON t.oid = b.type WHERE t.typtype = 'd' OR t.typcategory = 'A')
-    SELECT top, CASE WHEN n.nspname = 'public' THEN '' ELSE pg_catalog.format(E'CREATE SCHEMA IF NOT EXISTS %I;\\n', n.nspname) END
+    WITH RECURSIVE below(top, type, depth) AS (
+        SELECT oid, oid, 0 FROM pg_catalog.pg_type WHERE oid = ANY ($1) AND oid >= 16384
+        UNION ALL SELECT b.top, part, depth + 1 FROM below b JOIN pg_catalog.pg_type t ON t.oid = b.type, LATERAL (
+            SELECT t.typbasetype UNION SELECT t.typelem
+            UNION SELECT atttypid FROM pg_catalog.pg_attribute WHERE attrelid = t.typrelid AND attnum > 0
+            UNION SELECT rngsubtype FROM pg_catalog.pg_range WHERE rngtypid = t.oid) parts (part)
+        WHERE part >= 16384),
+    needed AS (SELECT top, type, pg_catalog.max(depth) AS depth FROM below GROUP BY top, type)
+    SELECT top, pg_catalog.string_agg(
+        CASE WHEN n.nspname = 'public' THEN '' ELSE pg_catalog.format('CREATE SCHEMA IF NOT EXISTS %1$I; ', n.nspname) END
         || coalesce(
             (SELECT pg_catalog.format('CREATE EXTENSION IF NOT EXISTS %I SCHEMA %I CASCADE;', e.extname, n.nspname)
              FROM pg_catalog.pg_depend d JOIN pg_catalog.pg_extension e ON e.oid = d.refobjid
              WHERE d.classid = 'pg_catalog.pg_type'::regclass AND d.objid = t.oid AND d.deptype = 'e'),
-            pg_catalog.format('CREATE TYPE %I.%I AS ', n.nspname, t.typname) || CASE t.typtype
-                WHEN 'e' THEN (SELECT 'ENUM (' || pg_catalog.string_agg(pg_catalog.quote_literal(enumlabel), ', ' ORDER BY enumsortorder)
+            CASE WHEN depth = (SELECT pg_catalog.min(o.depth) FROM needed o JOIN pg_catalog.pg_type u ON u.oid = o.type
+                               WHERE o.top = needed.top AND u.typtype <> 'd' AND u.typcategory <> 'A') THEN statement
+                 ELSE 'DO ' || pg_catalog.quote_literal('BEGIN ' || statement || ' EXCEPTION WHEN duplicate_object THEN NULL; END') || ';' END),
+        E'\\n' ORDER BY depth DESC)
+    FROM needed JOIN pg_catalog.pg_type t ON t.oid = type JOIN pg_catalog.pg_namespace n ON n.oid = t.typnamespace, LATERAL (
+        SELECT pg_catalog.format('CREATE %s %I.%I AS ', CASE t.typtype WHEN 'd' THEN 'DOMAIN' ELSE 'TYPE' END, n.nspname, t.typname)
+            || CASE t.typtype
+                WHEN 'd' THEN pg_catalog.format_type(t.typbasetype, t.typtypmod)
+                WHEN 'e' THEN (SELECT 'ENUM (' || pg_catalog.string_agg(pg_catalog.quote_literal(enumlabel), ', ' ORDER BY enumsortorder) || ')'
                                FROM pg_catalog.pg_enum WHERE enumtypid = t.oid)
                 WHEN 'c' THEN (SELECT '(' || pg_catalog.string_agg(
-                                   pg_catalog.format('%I %s', attname, pg_catalog.format_type(atttypid, atttypmod)), ', ' ORDER BY attnum)
+                                   pg_catalog.format('%I %s', attname, pg_catalog.format_type(atttypid, atttypmod)), ', ' ORDER BY attnum) || ')'
                                FROM pg_catalog.pg_attribute WHERE attrelid = t.typrelid AND attnum > 0 AND NOT attisdropped)
-                WHEN 'r' THEN (SELECT 'RANGE (SUBTYPE = ' || pg_catalog.format_type(rngsubtype, NULL)
+                WHEN 'r' THEN (SELECT 'RANGE (SUBTYPE = ' || pg_catalog.format_type(rngsubtype, NULL) || ')'
                                FROM pg_catalog.pg_range WHERE rngtypid = t.oid)
-                END || ');')
-    FROM below JOIN pg_catalog.pg_type t ON t.oid = type JOIN pg_catalog.pg_namespace n ON n.oid = t.typnamespace
-    WHERE t.oid >= 16384 AND t.typtype <> 'd' AND t.typcategory <> 'A'";
+                END || ';') created (statement)
+    WHERE t.typcategory <> 'A' OR t.typtype = 'd' GROUP BY top";
 
 /// # Errors
 /// The server's error.
