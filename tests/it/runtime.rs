@@ -14,6 +14,7 @@ use untorn::admin::inspected::Inspected;
 use untorn::applier::leader::StreamState;
 use untorn::applier::{Applier, Components, CopyOptions, ExitReason, Leadership, NamedTablet, Reader, Tablets};
 use untorn::coordinator::{Coordinator, ReadPoint, Settings, Wait};
+use untorn::problem::{Kind, Problem};
 use untorn::record::{Cell, HybridTime, LogPosition, SourceTabletId};
 use untorn::source::Source;
 use untorn::tablet::engine::TabletOptions;
@@ -260,7 +261,7 @@ async fn a_stopped_stream_says_why_and_the_others_go_on() {
     .await
     .expect("the stream that is well does not go on");
     let state = |stream: usize| applier.inspector().progress(&crate::script::name(stream)).unwrap().state;
-    let stopped = StreamState::Stopped { cause: "record 7 cannot be decoded".into() };
+    let stopped = StreamState::Stopped { cause: Problem::new(Kind::SourceError, "record 7 cannot be decoded") };
     timeout(PATIENCE, async {
         while state(1) != stopped {
             sleep(Duration::from_millis(5)).await;

@@ -488,8 +488,9 @@ async fn what_is_acknowledged_is_forgotten_by_the_server_and_nothing_else() {
             refused => break refused.unwrap_err(),
         }
     };
+    assert!(matches!(&refused, SourceError::Stop(problem) if problem.kind.needs_new_slot()), "{refused}");
     let text = line(refused, false);
-    assert!(text.contains("is older than the slot") && text.contains("untorn recopy --server a"), "{text}");
+    assert!(text.contains("is older than the slot") && text.contains("bring the newest data folder back"), "{text}");
     replay.go_back(last);
     replay.reopen(&source).await;
     postgres.execute("INSERT INTO accounts VALUES (3, 3)").await;
@@ -530,11 +531,12 @@ async fn a_stalled_reader_keeps_its_connection() {
     assert_eq!(replay.table("public.t").len(), 30000);
 }
 
-/// The one line of an error, which must be one to retry or one to stop at.
+/// The one line of an error, with its SQL below. It must be one to retry or one to stop at.
 fn line(error: SourceError, retry: bool) -> String {
     assert_eq!(matches!(error, SourceError::Retry(_)), retry, "{error}");
     let text = error.to_string();
-    assert!(!text.contains('\n') && text.starts_with("a ("), "{text}");
+    let sentence = text.split_once("; run there:\n").map_or(&*text, |(sentence, _sql)| sentence);
+    assert!(!sentence.contains('\n') && text.starts_with("a ("), "{text}");
     text
 }
 
