@@ -149,7 +149,7 @@ impl TableChecker {
         let logged = self.query(Logged::of).await?;
         let has_moved = logged != self.logged;
         // A copy that the replica does not show yet is looked at again as soon as it does.
-        if !is_due && !(has_moved && self.is_visible(logged.shown.1)) {
+        if !(is_due || has_moved && self.is_visible(logged.shown.1)) {
             return Ok(());
         }
         let is_altered = match self.replica() {

@@ -66,7 +66,8 @@ impl CommitWatch {
             }
             Message::StreamAbort { xid, .. } | Message::StreamPrepare { xid, .. } => drop(self.streamed.remove(&xid)),
             Message::StreamCommit { xid, .. } => {
-                if self.streamed.remove(&xid).is_none_or(|senders| senders.is_empty()) {
+                let senders = self.streamed.remove(&xid).unwrap_or_default();
+                if senders.is_empty() {
                     return;
                 }
             }

@@ -121,10 +121,8 @@ mod tests {
         assert!(
             differing_number("move-17@shard0", "move-17@shard1").is_some() && differing_number("a1b", "a22b").is_some()
         );
-        assert!(
-            !differing_number("move-17@shard0", "move-18@shard1").is_some() && !differing_number("a", "b").is_some()
-        );
-        assert!(!differing_number("a1", "a1").is_some() && !differing_number("a", "a1").is_some());
+        assert!(differing_number("move-17@shard0", "move-18@shard1").is_none() && differing_number("a", "b").is_none());
+        assert!(differing_number("a1", "a1").is_none() && differing_number("a", "a1").is_none());
     }
 
     #[test]
