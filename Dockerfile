@@ -42,10 +42,12 @@ RUN mkdir src && \
     cargo build --release --locked --features full --lib --bins && \
     rm -r src
 COPY proto proto
+COPY docs/untorn.sample.toml docs/
 COPY src src
+ARG REVISION=unknown
 # Copied files are older than the empty crate's, and cargo goes by age.
-RUN touch src/lib.rs src/main.rs && \
-    cargo build --release --locked --features full --bin untorn && \
+RUN touch src/lib.rs src/main.rs src/build.rs && \
+    UNTORN_REVISION="${REVISION}" cargo build --release --locked --features full --bin untorn && \
     install -D target/*/release/untorn /root-of-image/untorn
 # Names are looked up in /etc/hosts first, certificates where libpq's sslrootcert=system looks, and `untorn demo` wants a
 # temporary folder.

@@ -26,6 +26,37 @@ fn the_chart_renders_what_kubernetes_takes_and_refuses_what_tears() {
     passes(Command::new(python.join("hadolint")).arg(root().join("Dockerfile")));
 }
 
+/// The image cannot be built without a registry, so its recipe is compared with the source.
+#[test]
+fn the_image_s_build_gets_every_file_that_the_program_includes() {
+    let read =
+        |file: &Path| std::fs::read_to_string(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
+    let (recipe, ignored) = (read(&root().join("Dockerfile")), read(&root().join(".dockerignore")));
+    let (build, _) = recipe.split_once("--bin untorn").expect("the step that builds the program");
+    let copied: Vec<&str> =
+        build.lines().filter_map(|line| line.strip_prefix("COPY ")).flat_map(str::split_whitespace).collect();
+    let allowed: Vec<&str> = ignored.lines().filter_map(|line| line.strip_prefix('!')).collect();
+
+    let included = regex::Regex::new(r#"include(?:_str|_bytes)?!\(\s*"([^"]+)""#).unwrap();
+    let (mut directories, mut found) = (vec![root().join("src")], 0);
+    while let Some(directory) = directories.pop() {
+        for path in std::fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path()) {
+            if path.is_dir() {
+                directories.push(path);
+            } else if path.extension().is_some_and(|extension| extension == "rs") {
+                for name in included.captures_iter(&read(&path)) {
+                    let file = directory.join(&name[1]).canonicalize().unwrap();
+                    let file = file.strip_prefix(root().canonicalize().unwrap()).unwrap();
+                    let is_copied = allowed.iter().any(|part| copied.contains(part) && file.starts_with(part));
+                    assert!(is_copied, "{} includes {}, which the image lacks", path.display(), file.display());
+                    found += 1;
+                }
+            }
+        }
+    }
+    assert!(found > 0, "no included file was found");
+}
+
 #[test]
 fn every_alert_fires_and_is_silent_as_its_cases_say() {
     passes(promtool().args(["check", "rules"]).arg(root().join("helm/alerts.yaml")));
