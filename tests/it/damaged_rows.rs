@@ -130,7 +130,10 @@ async fn verify_names_damaged_rows_and_nothing_else_while_money_moves() {
         "UPDATE accounts SET note = 'damaged' WHERE id = 2500; DELETE FROM accounts WHERE id = 2600;
          INSERT INTO accounts VALUES (99999, 0);
          UPDATE accounts SET balance = CASE id WHEN 2701 THEN -2702 ELSE -2701 END WHERE id IN (2701, 2702);
-         UPDATE \"Odd names\" SET at = NULL WHERE n = 2.5; DELETE FROM events WHERE n = 3 AND what = 'copied';
+         UPDATE \"Odd names\" SET at = NULL WHERE n = 2.5;
+         UPDATE pg_class SET relreplident = 'f' WHERE relname = 'events';
+         DELETE FROM events WHERE n = 3 AND what = 'copied';
+         UPDATE pg_class SET relreplident = 'd' WHERE relname = 'events';
          INSERT INTO bag SELECT 'a row that', -1 FROM generate_series(1, 2)",
     )
     .await;

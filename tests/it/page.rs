@@ -17,6 +17,7 @@ use untorn::admin::status::{
 };
 use untorn::admin::verify::{Event, VerifyError};
 use untorn::admin::{Inspect, server};
+use untorn::problem::Problem;
 use untorn::record::{Epoch, HybridTime};
 
 /// How long the browser may take: no property, only a bound.
@@ -33,6 +34,10 @@ struct Shown {
     ready: bool,
 }
 
+fn problem(message: &str) -> Problem {
+    Problem::from(message).with_sql("SELECT '<b>';")
+}
+
 fn stream(
     name: &str,
     state: StreamCondition,
@@ -45,7 +50,7 @@ fn stream(
     StreamStatus {
         name: name.into(),
         state,
-        cause: cause.map(|cause| untorn::problem::Problem::from(cause).with_sql("SELECT '<b>';")),
+        cause: cause.map(problem),
         tables: Vec::new(),
         tables_checked_seconds: None,
         received: position,
@@ -124,7 +129,7 @@ impl Inspect for Shown {
             waits_for: Some(WaitsFor {
                 cause: Cause::StoppedStream,
                 tablet: Some("shard-b".into()),
-                text: format!("shard-b has not sent all of it; shard-b has stopped: {CAUSE}"),
+                text: format!("shard-b has not sent all of it; shard-b has stopped: {}", problem(CAUSE)),
             }),
             behind_it: 6,
         }]

@@ -16,8 +16,8 @@ use crate::record::{
 };
 use tokio::sync::{mpsc, oneshot};
 
-/// Sends the reply to whoever asked for an update.
-type Answer = Box<dyn FnOnce() + Send>;
+/// Changes the machine, and promises a function that sends the reply.
+type Update = Box<dyn FnOnce(&mut Coordinator, HybridTime) -> Promise<Box<dyn FnOnce() + Send>> + Send>;
 
 /// Where an answer goes.
 pub(crate) type Reply<T> = oneshot::Sender<Result<T, LeaderError>>;
@@ -88,7 +88,7 @@ pub(crate) enum LeaderCommand {
         reply: Reply<Option<GivenUp>>,
     },
     /// Changes the machine. The answer is sent once that is durable.
-    Update(Box<dyn FnOnce(&mut Coordinator, HybridTime) -> Promise<Answer> + Send>),
+    Update(Update),
     /// Answered with the tables asked for, by stream and name, or why there are none.
     Recopy {
         stream: Option<String>,
