@@ -1,6 +1,6 @@
 //! What a server refuses: looked for before the start ([`check`]). `apply::find_refused` finds it when it has happened.
 //!
-//! [`given_up`] lets somebody skip a refused transaction. [`narrow_columns`] and [`onward_publication`] know two causes.
+//! [`given_up`] lets somebody skip a refused transaction. `rows::narrow_columns` and [`onward_publication`] know two causes.
 
 pub mod check;
 mod citus;
