@@ -415,7 +415,7 @@ fn table() -> Vec<u8> {
 
 fn running() -> Vec<u8> {
     let state = leader_pb::stream_state::State::Running(leader_pb::Running {});
-    let state = Some(leader_pb::StreamState { state: Some(state) });
+    let state = Some(leader_pb::StreamState { state: Some(state), problem: None });
     leader_pb::StreamStateRequest { stream: 0, puller: 1, state }.encode_to_vec()
 }
 

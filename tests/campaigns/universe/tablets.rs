@@ -174,15 +174,8 @@ impl TabletProcess {
         };
         let millis = self.world.chance(|chance| chance.skewed(500, 30_000));
         refusing.get_or_insert((position, Instant::now() + Duration::from_millis(millis)));
-        let (key, statement, message) = Default::default();
-        Some(RefusedWrite {
-            server: format!("replica-{}", self.number),
-            transaction,
-            position,
-            key,
-            statement,
-            message,
-        })
+        let problem = format!("replica-{} refuses transaction {transaction}", self.number).into();
+        Some(RefusedWrite { transaction, position, key: String::new(), problem })
     }
 
     /// It was told of a safe time: what it keeps for readers of the past grows older.
