@@ -423,7 +423,9 @@ impl Probe for PostgresSource {
     }
 
     fn silence(&self) -> Option<Problem> {
-        let warning = self.positions().standby_warning().filter(|_| self.lag() > Duration::ZERO)?;
+        // Not in one expression: both take the lock of the positions.
+        let is_behind = self.lag() > Duration::ZERO;
+        let warning = self.positions().standby_warning().filter(|_| is_behind)?;
         let problem =
             self.target.label().problem(Kind::SourceWaitsForStandby, format!("it sends no changes: {warning}"));
         Some(problem.with_remedy("start that standby, or remove its slot from synchronized_standby_slots and reload"))
