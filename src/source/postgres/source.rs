@@ -510,3 +510,29 @@ impl SourceTables for PostgresSource {
             ))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_wait_for_a_standby_is_reported_while_changes_are_held_back() {
+        let options = SourceOptions {
+            name: "a".into(),
+            url: "postgres://postgres@127.0.0.1:1/postgres".into(),
+            password_file: None,
+            publication: "untorn".into(),
+            slot: "untorn".into(),
+            tables: Arc::default(),
+            gids: GidPattern::default(),
+            gid_watch: GidWatch::default(),
+            slot_lock_timeout: Duration::ZERO,
+        };
+        let source = PostgresSource::new(options).unwrap();
+        source.positions().set_standby_warning(Some("replication slot \"b\" is not active".into()));
+        assert_eq!(source.silence(), None);
+        source.note_flushed(100);
+        tokio::time::sleep(Duration::from_millis(2)).await;
+        assert_eq!(source.silence().map(|problem| problem.kind), Some(Kind::SourceWaitsForStandby));
+    }
+}

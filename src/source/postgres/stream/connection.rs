@@ -66,6 +66,10 @@ impl Positions {
         self.standby_warning.lock().clone()
     }
 
+    pub fn set_standby_warning(&self, warning: Option<String>) {
+        *self.standby_warning.lock() = warning;
+    }
+
     /// Says whether a large transaction is being sent before its end.
     pub fn set_amid_large(&self, amid: bool) {
         self.amid_large.store(amid, Ordering::Relaxed);
@@ -310,7 +314,7 @@ impl Feed {
         }
         let warning = self.connection.session.standby_warning.take();
         if warning.is_some() || self.connection.received > before {
-            *self.connection.positions.standby_warning.lock() = warning;
+            self.connection.positions.set_standby_warning(warning);
         }
         self.time.on_received(self.connection.received, self.heard_at);
         self.waiting = Some(group);
