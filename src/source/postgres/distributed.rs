@@ -5,6 +5,7 @@ use super::source::{PostgresSource, SourceOptions};
 use super::stream::citus::CitusStream;
 use super::tables::relation::PublishedRelation;
 use crate::postgres::Sql;
+use crate::problem::Kind;
 use crate::source::{Catalog, SourceError};
 
 impl PostgresSource {
@@ -17,9 +18,8 @@ impl PostgresSource {
         let at = |failure| self.at(&failure);
         let tables = citus::replicated(sql, publication, rules).await.map_err(at)?;
         let faults = citus::faults(sql, publication, gids, &tables).await.map_err(at)?;
-        let Some((cause, mend)) = faults.first() else { return Ok(tables) };
-        let run = if mend.is_empty() { "" } else { "; run there:\n" };
-        Err(SourceError::Stop(format!("{}: {cause}{run}{mend}", self.target.label()).into()))
+        let Some((cause, fix)) = faults.first() else { return Ok(tables) };
+        Err(SourceError::Stop(self.target.label().problem(Kind::SourceError, cause).with_sql(fix)))
     }
 
     /// Asks where the shards are, and tells the log, which hides the tables that were copied under another placement.
