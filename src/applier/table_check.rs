@@ -211,7 +211,7 @@ impl TableChecker {
         Ok(())
     }
 
-    /// For each stream by name, the verdicts that can be given.
+    /// Returns the results, keyed by stream name and table name. A table that cannot be checked yet is omitted.
     async fn compare(&mut self) -> Result<BTreeMap<String, BTreeMap<String, TableCheck>>, Problem> {
         let mut is_current = true;
         if self.replica().is_some() {

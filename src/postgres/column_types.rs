@@ -23,7 +23,7 @@ pub struct Scalar {
     pub modifier: i32,
 }
 
-/// A table's columns by name.
+/// The types of a table's columns, keyed by column name.
 pub type ColumnTypes = BTreeMap<String, ColumnType>;
 
 /// The columns of these tables, by the tables' OIDs.

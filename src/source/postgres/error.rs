@@ -3,7 +3,7 @@
 use crate::postgres::Failure;
 use crate::problem::{Kind, Server};
 use crate::source::SourceError;
-use crate::source::postgres::decoding::charset::{MEND, is_unencodable};
+use crate::source::postgres::decoding::charset::{ENCODING_REMEDY, is_unencodable};
 use crate::source::postgres::server::consistency::PASSED_OVER;
 
 impl Failure {
@@ -12,7 +12,7 @@ impl Failure {
     #[must_use]
     pub fn while_decoding(&self, server: &Server) -> SourceError {
         let message = match &*self.code {
-            _ if is_unencodable(self) => format!("{}; {MEND}", self.message),
+            _ if is_unencodable(self) => format!("{}; {ENCODING_REMEDY}", self.message),
             PASSED_OVER => self.message.clone(),
             // The slot is there, so what is missing is the publication, in whatever language that is said.
             "42704" => format!(

@@ -86,9 +86,9 @@ async fn identity(
     let generated =
         "SELECT FROM pg_catalog.pg_attribute WHERE attrelid = $1 AND attgenerated <> '' AND attname <> ALL ($2::text[])
          AND pg_catalog.current_setting('server_version_num')::int >= 180000";
-    if let Some(untold) = &relation.unreadable {
+    if let Some(problem) = &relation.unreadable {
         let changes = "SELECT FROM pg_catalog.pg_publication WHERE pubname = $1 AND (pubupdate OR pubdelete)";
-        let (cause, mend) = (&untold.message, untold.sql.clone().unwrap_or_default());
+        let (cause, fix) = (&problem.message, problem.sql.clone().unwrap_or_default());
         if sql.query(changes, &[&publication]).await?.is_empty() {
             let text =
                 format!("table {name} has no key that is sent: {cause}; identical rows are kept as often as they come");
@@ -97,7 +97,7 @@ async fn identity(
             let text = format!(
                 "the first UPDATE or DELETE of table {name} stops the stream, as nothing tells which row it means: {cause}"
             );
-            findings.fault(text, mend);
+            findings.fault(text, fix);
         }
         return Ok(());
     }

@@ -20,7 +20,7 @@ pub fn is_unencodable(failure: &Failure) -> bool {
 }
 
 /// What is to be done where a text cannot be said in UTF-8 and is not put into it here.
-pub const MEND: &str =
+pub const ENCODING_REMEDY: &str =
     "a text of this database has a character that UTF-8 lacks: correct that row, or leave its table out";
 
 impl Charset {

@@ -295,7 +295,6 @@ impl SlotReading {
         format!("SELECT pg_catalog.pg_replication_slot_advance({}, '{}')", literal(&self.slot), lsn(upto))
     }
 
-    /// What the output plugin is told either way.
     /// The rows of everything that the slot would send up to a position, without consuming them.
     #[must_use]
     pub fn peek(&self, upto: u64) -> String {
@@ -306,6 +305,7 @@ impl SlotReading {
         format!("pg_catalog.pg_logical_slot_peek_binary_changes({slot}, '{upto}', NULL, {options})")
     }
 
+    /// The options of the output plugin.
     fn options(&self) -> [(&'static str, String); 5] {
         let version = crate::source::postgres::decoding::frame::PROTOCOL_VERSION.to_string();
         let binary = if self.in_binary { "on" } else { "off" };

@@ -8,7 +8,7 @@ use crate::postgres::copied::{cells, lines};
 use crate::postgres::{Failure, Sql, Target, literal, quote};
 use crate::problem::Kind;
 use crate::record::{Key, OpId, Row, Seen, TableSchema};
-use crate::source::postgres::decoding::charset::{Charset, MEND, is_unencodable};
+use crate::source::postgres::decoding::charset::{Charset, ENCODING_REMEDY, is_unencodable};
 use crate::source::postgres::decoding::long_values::is_too_long;
 use crate::source::postgres::decoding::tuple::{ROW_VALUE_BYTES_MAX, Shape};
 use crate::source::{Catalog, CopyReader, SnapshotTable, SourceError, SourceSnapshot};
@@ -292,7 +292,9 @@ impl TableReader {
                 format!("{label}: table {table} is read as it is stored: {}", failure.message).into(),
             );
         }
-        SourceError::Stop(format!("{label}: table {table} cannot be copied: {}; {MEND}", failure.message).into())
+        SourceError::Stop(
+            format!("{label}: table {table} cannot be copied: {}; {ENCODING_REMEDY}", failure.message).into(),
+        )
     }
 
     /// Whether what was read is what the snapshot saw. Nobody holds a lock on a table before it is its turn. One that was

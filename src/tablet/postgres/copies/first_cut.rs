@@ -136,16 +136,16 @@ impl ReplicaSession {
 
     /// Rows that came with this very transaction are of the server's own making.
     async fn written_by_triggers(&mut self, shape: &TableShape) -> Result<ReplicaError, ReplicaError> {
-        let mend = "SELECT pg_catalog.format('ALTER TABLE %s ENABLE TRIGGER %I;', tgrelid::regclass, tgname)
+        let fix = "SELECT pg_catalog.format('ALTER TABLE %s ENABLE TRIGGER %I;', tgrelid::regclass, tgname)
                     FROM pg_catalog.pg_trigger WHERE tgenabled IN ('A', 'R') AND NOT tgisinternal ORDER BY 1";
-        let mend: Vec<String> = self.sql.query(mend, &[]).await?.iter().map(|row| row.get(0)).collect();
+        let fix: Vec<String> = self.sql.query(fix, &[]).await?.iter().map(|row| row.get(0)).collect();
         let message = format!(
             "a trigger or rule here writes to table {} when rows of another table come, and the source sends what it holds, too",
             shape.quoted
         );
         let problem = (self.label().problem(Kind::TableDefinition, message).of_table(&shape.schema.name))
             .with_remedy("let it fire for others only; it is one of these")
-            .with_sql(mend.join("\n"));
+            .with_sql(fix.join("\n"));
         Ok(TabletError::Refused(problem).into())
     }
 

@@ -30,13 +30,13 @@ impl Sessions {
                 (missing.held, missing.replaces) = (!missing.whole, missing.whole);
                 continue;
             }
-            let mend = match rule {
+            let remedy = match rule {
                 None => "place it there again".to_owned(),
                 Some(rule) => format!("it is sharded {rule}: write that in replica.sharded again"),
             };
             let message =
                 format!("table {} is kept there already, and the configuration places it elsewhere now", schema.name);
-            let problem = at.label().problem(Kind::TableDefinition, message).with_remedy(mend);
+            let problem = at.label().problem(Kind::TableDefinition, message).with_remedy(remedy);
             return Err(TabletError::Refused(problem.of_table(&schema.name)).into());
         }
         // A copy needs the columns of the newest version; a delete only those of the key.
