@@ -81,6 +81,8 @@ kinds! {
     /// A partition at the source is not one at the replica.
     PartitionDetached = "partition-detached",
     RowRefused = "row-refused",
+    /// Two source servers had the same key, and the replica holds one row for it.
+    KeyOverlap = "key-overlap",
     /// One of several sources truncated a table whose rows the replica cannot tell apart by source.
     SharedTruncate = "shared-truncate",
     TransactionSkipped = "transaction-skipped",

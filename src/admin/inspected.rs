@@ -48,6 +48,7 @@ struct Seen {
     given_up: BTreeSet<String>,
     incidents: Incidents,
     data_dir: String,
+    config_file: Option<String>,
     counts: coordinator::CountsView,
     oldest_invisible: Option<HybridTime>,
 }
@@ -65,6 +66,7 @@ impl Seen {
             given_up: coordinator.state().disputes.given_up().iter().map(ToString::to_string).collect(),
             incidents: coordinator.state().incidents.clone(),
             data_dir: coordinator.data_dir().to_owned(),
+            config_file: coordinator.config_file().map(str::to_owned),
             streams,
             counts: coordinator.transaction_counts(),
             oldest_invisible: coordinator.oldest_invisible(),
@@ -163,12 +165,17 @@ impl Inspected {
             blocking,
             copies: &view.copies,
             incidents,
+            overlaps: &self.inspector.overlaps(),
             progress: &progress,
             needs_no_check,
             check,
             has_check_expired,
         };
-        let installation = Installation { data_dir: &seen.data_dir, reset_sql: self.inspector.reset_sql() };
+        let installation = Installation {
+            data_dir: &seen.data_dir,
+            config_file: seen.config_file.as_deref(),
+            reset_sql: self.inspector.reset_sql(),
+        };
         StreamStatus {
             name: view.name.clone(),
             state,

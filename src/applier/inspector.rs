@@ -18,6 +18,7 @@ use crate::metrics::{
 use crate::record::{Epoch, HybridTime, LogPosition, OpId, SourceTabletId};
 use crate::source::{Source, SourceError};
 use crate::tablet::TabletStats;
+use crate::tablet::schema::{ReplicaSchema, TableProblems};
 use ::metrics::gauge;
 use futures::stream::{FuturesOrdered, FuturesUnordered, StreamExt};
 use std::sync::Arc;
@@ -142,14 +143,23 @@ impl Inspector {
     /// Whether readers of every replica tablet see the log up to here.
     #[must_use]
     pub fn shows(&self, position: LogPosition) -> bool {
-        self.reader().is_some_and(|reader| reader.tablets.named().iter().all(|tablet| tablet.leader.shows(position)))
+        self.reader().is_some_and(|reader| reader.shows(position))
     }
 
     /// For each server of a PostgreSQL replica, the SQL after which a new data directory can copy to it.
     #[must_use]
     pub fn reset_sql(&self) -> Vec<(String, String)> {
-        let tablets = self.local_leader.iter().flat_map(|view| view.reader.tablets.named());
-        tablets.filter_map(|tablet| tablet.leader.schema()).flat_map(|schema| schema.reset_sql()).collect()
+        self.replica_schema().map(ReplicaSchema::reset_sql).unwrap_or_default()
+    }
+
+    /// The tables of a PostgreSQL replica in which two source servers had the same key.
+    #[must_use]
+    pub fn overlaps(&self) -> Arc<TableProblems> {
+        self.replica_schema().map(ReplicaSchema::overlaps).unwrap_or_default()
+    }
+
+    fn replica_schema(&self) -> Option<&dyn ReplicaSchema> {
+        self.local_leader.as_ref()?.reader.replica_schema()
     }
 
     /// What the sources say that somebody should look at.

@@ -9,6 +9,7 @@ use crate::limits::{PAGE_BYTES, READ_PATIENCE_MS, SHOWN_COPY_PATIENCE};
 use crate::problem::Kind;
 use crate::record::{HybridTime, Key, LogPosition, TableId, TableSchema, means_table};
 use crate::router::Router;
+use crate::tablet::schema::ReplicaSchema;
 use crate::tablet::{ReadPage, ReadRequest, TabletError, TabletSnapshot, VersionedRow};
 use std::sync::Arc;
 use std::time::Duration;
@@ -129,6 +130,16 @@ impl LeaderHandle {
 }
 
 impl Reader {
+    /// Whether readers of every replica tablet see the log up to here.
+    pub(super) fn shows(&self, position: LogPosition) -> bool {
+        self.tablets.named().iter().all(|tablet| tablet.leader.shows(position))
+    }
+
+    /// The catalog of a PostgreSQL replica.
+    pub(super) fn replica_schema(&self) -> Option<&dyn ReplicaSchema> {
+        self.tablets.named().iter().find_map(|tablet| tablet.leader.schema())
+    }
+
     /// Every transaction that is decided.
     ///
     /// # Errors

@@ -120,7 +120,7 @@ impl TableChecker {
     }
 
     fn replica(&self) -> Option<&dyn ReplicaSchema> {
-        self.view.reader.tablets.named().iter().find_map(|tablet| tablet.leader.schema())
+        self.view.reader.replica_schema()
     }
 
     async fn query<T: Send + 'static>(
@@ -128,10 +128,6 @@ impl TableChecker {
         query: impl FnOnce(&Coordinator, HybridTime) -> T + Send + 'static,
     ) -> Result<T, Problem> {
         self.view.leader.query(query).await.map_err(|error| error.to_string().into())
-    }
-
-    fn is_visible(&self, position: LogPosition) -> bool {
-        self.view.reader.tablets.named().iter().all(|tablet| tablet.leader.shows(position))
     }
 
     async fn check(&mut self) -> Result<(), Problem> {
@@ -149,7 +145,7 @@ impl TableChecker {
         let logged = self.query(Logged::of).await?;
         let has_moved = logged != self.logged;
         // A copy that the replica does not show yet is looked at again as soon as it does.
-        if !(is_due || has_moved && self.is_visible(logged.shown.1)) {
+        if !(is_due || has_moved && self.view.reader.shows(logged.shown.1)) {
             return Ok(());
         }
         let is_altered = match self.replica() {
@@ -157,7 +153,7 @@ impl TableChecker {
             None => false,
         };
         if is_redefined || has_moved || is_altered || !self.is_settled || !logged.incidents.is_empty() {
-            let is_visible = self.is_visible(logged.shown.1);
+            let is_visible = self.view.reader.shows(logged.shown.1);
             let mut found = self.compare().await?;
             self.is_settled = self.defined.iter().all(|(name, defined)| found[name].len() == defined.tables.len());
             self.follow_incidents(&logged, &mut found).await?;
@@ -238,7 +234,7 @@ impl TableChecker {
                 expected.push(ExpectedTable {
                     id: schema.table,
                     definition,
-                    is_copied: shown_at.is_some_and(|at| self.is_visible(*at)),
+                    is_copied: shown_at.is_some_and(|at| self.view.reader.shows(*at)),
                 });
                 streams.push(name);
             }
@@ -324,7 +320,7 @@ impl TableChecker {
                     (TableEvent::Skipped(transaction), _) => Some(lacks_skipped(table, transaction)),
                     (TableEvent::Left, Some(Absence::Unpublished(problem))) => Some(problem),
                     // Its last changes may still be on their way to the replica.
-                    (TableEvent::Left, _) if !self.is_visible(incident.position) => continue,
+                    (TableEvent::Left, _) if !self.view.reader.shows(incident.position) => continue,
                     (TableEvent::Left, Some(Absence::Dropped)) => self.dropped(name, table, incident.position).await?,
                     (TableEvent::Left, _) => None,
                 };

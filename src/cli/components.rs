@@ -119,6 +119,7 @@ pub(super) fn settings(config: &DaemonConfig) -> Settings {
         is_without_source,
         local: config.local.clone(),
         data_dir: absolute(&config.data_dir).display().to_string(),
+        config_file: config.file.as_ref().map(|file| absolute(file).display().to_string()),
         ..Settings::default()
     }
 }

@@ -68,6 +68,7 @@ impl Build<'_> {
             self.faults.push("metrics.listen", what, "give each a port of its own");
         }
         DaemonConfig {
+            file: None,
             memory_budget: self.memory_budget(root),
             source,
             poll,

@@ -41,6 +41,8 @@ pub enum Configuration {
 
 #[derive(Clone, PartialEq, Debug)]
 pub struct DaemonConfig {
+    /// The file that it was read from.
+    pub file: Option<PathBuf>,
     /// Folder of the log and of embedded tablets.
     pub data_dir: PathBuf,
     /// Bound, in bytes, on what batches in work may take.
@@ -379,7 +381,11 @@ impl Configuration {
             )
         })?;
         let text = text::decode(bytes).map_err(|what| fault(what, "save it as UTF-8"))?;
-        Self::read(&text, vars, &Places::new(Some(path), vars))
+        let mut configuration = Self::read(&text, vars, &Places::new(Some(path), vars))?;
+        if let Self::Daemon(config) = &mut configuration {
+            config.file = Some(path.to_owned());
+        }
+        Ok(configuration)
     }
 
     /// Reads a file's text and lays the environment over it. `vars` are all variables: libpq's own (`PGPASSFILE`) count

@@ -21,5 +21,7 @@ pub const CATALOG: &str = "
         pg_catalog.sum(pg_catalog.hashint8extended(entry::int8 * 16 + catalog, writer::text::int8)))
     FROM written";
 
-/// The end of the server's WAL, and since when it runs: another one may come to the same end.
-pub const WAL: &str = "SELECT pg_catalog.pg_current_wal_insert_lsn() || ' ' || pg_catalog.pg_postmaster_start_time()";
+/// The end of the server's WAL; since when it runs, because another one may come to the same end; and which transactions have
+/// ended, because a commit becomes visible some time after its WAL is written.
+pub const WAL: &str = "SELECT pg_catalog.concat_ws(' ', pg_catalog.pg_current_wal_insert_lsn(),
+    pg_catalog.pg_postmaster_start_time(), pg_catalog.pg_current_snapshot())";

@@ -14,6 +14,8 @@ pub enum WriteOp {
         row: Row,
         /// The key that unchanged cells are filled from, when it is another than the write's.
         fill_from: Option<Key>,
+        /// The source did not have the key before. `false` also where that is not known.
+        is_insert: bool,
     },
     /// The row is gone. Under a key that names a content and no row ([`Key::of_content`]) exactly one of the identical rows
     /// is, and the replica tablet settles which when it applies the transaction.

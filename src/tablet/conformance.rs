@@ -90,7 +90,7 @@ fn write(index: u64, name: &str, op: WriteOp) -> Write {
 }
 
 fn put(index: u64, name: &str, value: &str) -> Write {
-    write(index, name, WriteOp::Put { row: row(name, value), fill_from: None })
+    write(index, name, WriteOp::Put { row: row(name, value), fill_from: None, is_insert: false })
 }
 
 fn delete(index: u64, name: &str) -> Write {
@@ -104,7 +104,7 @@ fn truncate(index: u64) -> Write {
 /// A write that leaves the value as it was.
 fn unchanged(index: u64, name: &str, fill_from: Option<&str>) -> Write {
     let row = Row { schema_version: 1, cells: vec![text(name), Cell::Unchanged] };
-    write(index, name, WriteOp::Put { row, fill_from: fill_from.map(key) })
+    write(index, name, WriteOp::Put { row, fill_from: fill_from.map(key), is_insert: false })
 }
 
 fn schema() -> TableSchema {

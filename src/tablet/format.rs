@@ -68,7 +68,7 @@ impl StoredWrite<'_> {
     #[must_use]
     pub fn bytes(&self) -> usize {
         let op = match self.op {
-            StoredOp::Put(row) | StoredOp::Remove(row) => row.0.len(),
+            StoredOp::Put(row) | StoredOp::Insert(row) | StoredOp::Remove(row) => row.0.len(),
             StoredOp::Fill { row, from } => row.0.len() + from.map_or(0, |from| from.0.len()),
             StoredOp::Delete | StoredOp::Truncate => 0,
         };
@@ -94,6 +94,8 @@ pub enum StoredOp<'a> {
     Truncate,
     /// One row that holds this is gone; the key names its content.
     Remove(#[serde(borrow)] Raw<'a>),
+    /// As `Put`, under a key that the source did not have.
+    Insert(#[serde(borrow)] Raw<'a>),
 }
 
 impl StoredOp<'_> {
@@ -324,9 +326,10 @@ pub fn encoded_rows(writes: &mut [Write]) -> Result<Vec<Vec<u8>>, TabletError> {
 pub fn stored_writes<'a>(writes: &'a [Write], rows: &'a [Vec<u8>]) -> Vec<StoredWrite<'a>> {
     let stored = |(write, row): (&'a Write, &'a Vec<u8>)| {
         let op = match &write.op {
-            WriteOp::Put { row: cells, fill_from } if cells.cells.contains(&crate::record::Cell::Unchanged) => {
+            WriteOp::Put { row: cells, fill_from, .. } if cells.cells.contains(&crate::record::Cell::Unchanged) => {
                 StoredOp::Fill { row: Raw(row), from: fill_from.as_ref().map(|key| Raw(&key.0)) }
             }
+            WriteOp::Put { is_insert: true, .. } => StoredOp::Insert(Raw(row)),
             WriteOp::Put { .. } => StoredOp::Put(Raw(row)),
             WriteOp::Delete => StoredOp::Delete,
             WriteOp::Truncate => StoredOp::Truncate,
@@ -411,7 +414,11 @@ mod tests {
 
     #[test]
     fn writes_come_back_borrowed() {
-        let put = |fill_from| WriteOp::Put { row: Row { schema_version: 1, cells: vec![Cell::Unchanged] }, fill_from };
+        let put = |fill_from| WriteOp::Put {
+            row: Row { schema_version: 1, cells: vec![Cell::Unchanged] },
+            fill_from,
+            is_insert: false,
+        };
         let mut writes =
             vec![Write { at: OpId::ZERO, table: TableId(1), key: Key::default(), op: put(Some(Key::default())) }];
         let rows = encoded_rows(&mut writes).unwrap();

@@ -4,6 +4,11 @@ use crate::postgres::definition::TableDefinition;
 use crate::problem::Problem;
 use crate::record::TableId;
 use async_trait::async_trait;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// By table name.
+pub type TableProblems = BTreeMap<String, Problem>;
 
 /// A table as one source has it.
 #[derive(Clone, Copy)]
@@ -38,6 +43,9 @@ pub trait ReplicaSchema: Send + Sync {
 
     /// The problem of a table that no source has any more, if the replica still has it.
     async fn leftover(&self, table: &str) -> Result<Option<Problem>, Problem>;
+
+    /// The tables in which two source servers had the same key.
+    fn overlaps(&self) -> Arc<TableProblems>;
 
     /// For each server by name, the SQL after which a new data directory can copy to it.
     fn reset_sql(&self) -> Vec<(String, String)>;

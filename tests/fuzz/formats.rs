@@ -179,7 +179,7 @@ pub fn tablet_values() -> Vec<Vec<u8>> {
     let write = |op| StoredWrite { table: TableId(3), key: Raw(b"k\0\x01"), op };
     let filled = StoredOp::Fill { row: raw, from: Some(Raw(b"o\0\x01")) };
     let writes = vec![write(StoredOp::Put(raw)), write(filled), write(StoredOp::Delete), write(StoredOp::Truncate)];
-    let put = WriteOp::Put { row, fill_from: Some(Key::default()) };
+    let put = WriteOp::Put { row, fill_from: Some(Key::default()), is_insert: false };
     let whole = Write { at: OpId::new(1, 1), table: TableId(1), key: Key::default(), op: put };
     let values = [
         format::encode(&Binding { log_id: "log".into(), tablet: ReplicaTabletId(1), owner: Epoch(2) }),

@@ -73,7 +73,7 @@ fn batch(of: u64, number: u64) -> ProvisionalBatch {
         at: OpId::new(number, n as u64),
         table: TABLE,
         key,
-        op: WriteOp::Put { row, fill_from: None },
+        op: WriteOp::Put { row, fill_from: None, is_insert: false },
     };
     let writes = rows(of, number).into_iter().enumerate().map(write).collect();
     ProvisionalBatch {

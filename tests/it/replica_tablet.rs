@@ -125,7 +125,7 @@ impl ByHand {
     /// Stores a transaction of one write; without a value the row is deleted.
     async fn store(&mut self, stream: SourceTabletId, name: &str, value: Option<&str>) -> BranchId {
         let op = match value {
-            Some(value) => WriteOp::Put { row: self.row(name, value), fill_from: None },
+            Some(value) => WriteOp::Put { row: self.row(name, value), fill_from: None, is_insert: false },
             None => WriteOp::Delete,
         };
         self.store_ops(stream, vec![(name, op)]).await
@@ -415,6 +415,7 @@ async fn what_needs_a_skipped_row_waits_for_a_copy() {
         let op = value.map_or(WriteOp::Delete, |value| WriteOp::Put {
             row: Row { schema_version: 1, cells: vec![text("a"), value] },
             fill_from: None,
+            is_insert: false,
         });
         let branch = rig.store_ops(A, vec![("a", op)]).await;
         work.push(commit(number, 10 + number, branch));
@@ -445,7 +446,8 @@ async fn rows_that_move_beside_an_altered_table_keep_their_own_values() {
             _ => text("new"),
         });
         let row = Row { schema_version: number as u32, cells: cells.collect() };
-        let moved = vec![(to, WriteOp::Put { row, fill_from: Some(key(from)) }), (from, WriteOp::Delete)];
+        let moved =
+            vec![(to, WriteOp::Put { row, fill_from: Some(key(from)), is_insert: false }), (from, WriteOp::Delete)];
         let branch = rig.store_ops(A, moved).await;
         work.push(commit(number, 10 + number, branch));
     }
@@ -518,7 +520,8 @@ async fn a_column_of_the_server_s_own_outlives_a_refusal() {
         schema_version: 1,
         cells: vec![text(name), text(if name == "row 700" { "refused" } else { "1" })],
     };
-    let ops = names.iter().map(|name| (name.as_str(), WriteOp::Put { row: row(name), fill_from: None }));
+    let ops =
+        names.iter().map(|name| (name.as_str(), WriteOp::Put { row: row(name), fill_from: None, is_insert: false }));
     let second = rig.store_ops(A, ops.collect()).await;
     rig.entry(vec![commit(1, 10, first)], None).await.unwrap();
     let work = vec![commit(2, 20, second)];

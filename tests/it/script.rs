@@ -202,6 +202,7 @@ impl Script {
                             cells: cells.into_iter().map(|text| Cell::Text(text.into())).collect(),
                         },
                         fill_from: None,
+                        is_insert: false,
                     },
                 };
                 Record::Write { transaction, write }

@@ -6,6 +6,7 @@ use crate::problem::{Details, Kind, Problem, command, shell_word};
 /// What a new copy takes here.
 pub(super) struct Installation<'a> {
     pub(super) data_dir: &'a str,
+    pub(super) config_file: Option<&'a str>,
     /// For each server of a PostgreSQL replica, the SQL that empties it.
     pub(super) reset_sql: Vec<(String, String)>,
 }
@@ -30,7 +31,8 @@ impl Installation<'_> {
         let remedy = format!("{otherwise}start over with a new copy ({loss}; remove a log that is not in data_dir)");
         let empty =
             (!self.data_dir.is_empty()).then(|| format!("find {} -mindepth 1 -delete", shell_word(self.data_dir)));
-        let commands = ["untorn source drop --config FILE".to_owned()].into_iter().chain(empty).collect();
+        let commands =
+            [command("source drop --config", self.config_file.unwrap_or("FILE"))].into_iter().chain(empty).collect();
         let (sql_server, sql) = self.reset_sql.first().cloned().unzip();
         Details { remedy: Some(remedy), sql, sql_server, commands, offline: true, ..problem.into_details() }.into()
     }

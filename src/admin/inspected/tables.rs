@@ -4,6 +4,7 @@ use crate::admin::status::{TableState, TableStatus};
 use crate::applier::{StreamCheck, StreamProgress, TableCheck};
 use crate::coordinator::{CopyState, TableCopy, TableEvent};
 use crate::problem::Problem;
+use crate::tablet::schema::TableProblems;
 use std::collections::BTreeMap;
 
 /// What is known of one stream's tables.
@@ -11,6 +12,8 @@ pub(super) struct Evidence<'a> {
     pub(super) copies: &'a [TableCopy],
     /// Its open incidents, by table.
     pub(super) incidents: BTreeMap<&'a str, &'a TableEvent>,
+    /// Tables in which two source servers had the same key.
+    pub(super) overlaps: &'a TableProblems,
     pub(super) progress: &'a StreamProgress,
     /// Its source defines no tables that the replica could be compared with.
     pub(super) needs_no_check: bool,
@@ -51,6 +54,7 @@ impl Evidence<'_> {
             }
             (_, Some(_), Some(TableCheck::Incident(problem))) => return (TableState::Incomplete, Some(problem)),
             (_, None, Some(TableCheck::Different(problem))) => return (TableState::Different, Some(problem)),
+            _ if self.overlaps.contains_key(table) => return (TableState::Different, self.overlaps.get(table)),
             _ if self.blocking == Some(table) => TableState::Incomplete,
             (_, None, Some(TableCheck::Same)) if !self.has_check_expired => TableState::Running,
             (_, None, None) if self.needs_no_check => TableState::Running,

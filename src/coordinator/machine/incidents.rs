@@ -25,6 +25,11 @@ impl Coordinator {
         &self.settings.data_dir
     }
 
+    #[must_use]
+    pub fn config_file(&self) -> Option<&str> {
+        self.settings.config_file.as_deref()
+    }
+
     /// Why the stream stays stopped until an operator acts, if its server went back in time.
     #[must_use]
     pub fn rewound(&self, stream: SourceTabletId) -> Option<Problem> {

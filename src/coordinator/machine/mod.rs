@@ -101,6 +101,8 @@ pub struct Settings {
     pub is_without_source: bool,
     /// Where the log is kept, for people; empty where nowhere.
     pub data_dir: String,
+    /// The path of its configuration, for the commands that it prints.
+    pub config_file: Option<String>,
     pub local: LocalSettings,
 }
 
@@ -116,6 +118,7 @@ impl Default for Settings {
             read_directly: false,
             is_without_source: false,
             data_dir: String::new(),
+            config_file: None,
             local: LocalSettings::default(),
         }
     }

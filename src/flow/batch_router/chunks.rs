@@ -23,7 +23,7 @@ impl RoutedChunk {
     /// The answer: the row of the first write.
     pub fn filled(&mut self, filled: Row) {
         let write = self.parts.get_mut(self.first).and_then(|(_, part)| part.writes.first_mut());
-        if let Some(Write { op: WriteOp::Put { row, fill_from }, .. }) = write {
+        if let Some(Write { op: WriteOp::Put { row, fill_from, .. }, .. }) = write {
             *row = filled;
             *fill_from = None;
         }
@@ -110,7 +110,7 @@ impl BatchRouter {
         }
         let rolled_back = std::mem::take(&mut chunk.rolled_back);
         let schemas = chunk.schemas.clone();
-        let Some(Write { table, op: WriteOp::Put { row, fill_from }, .. }) = chunk.writes.first_mut() else {
+        let Some(Write { table, op: WriteOp::Put { row, fill_from, .. }, .. }) = chunk.writes.first_mut() else {
             return Ok(None);
         };
         let Some(from) = fill_from.take() else { return Ok(None) };

@@ -475,7 +475,7 @@ impl BatchRouter {
         match &mut write.op {
             WriteOp::Truncate => Ok(None),
             WriteOp::Delete | WriteOp::Remove(_) => route(&write.key).map(Some),
-            WriteOp::Put { row, fill_from } => {
+            WriteOp::Put { row, fill_from, .. } => {
                 let tablet = route(&write.key)?;
                 if let Some(old) = &fill_from {
                     if !row.cells.contains(&Cell::Unchanged) {

@@ -37,7 +37,7 @@ fn at(n: u64) -> OpId {
 fn put(n: u64, key: u64) -> Write {
     let row = Row { schema_version: 1, cells: vec![Cell::Null] };
     let key = Key::from_columns([key.to_string().as_bytes()]);
-    Write { at: at(n), table: TableId(0), key, op: WriteOp::Put { row, fill_from: None } }
+    Write { at: at(n), table: TableId(0), key, op: WriteOp::Put { row, fill_from: None, is_insert: false } }
 }
 
 fn write(n: u64, transaction: u64, key: u64) -> (OpId, Record) {
@@ -212,7 +212,7 @@ fn outside_of_chunks_a_fill_from_another_tablet_stops_by_name_unless_nothing_is_
     let other = (1..).find(|n| router.route(TableId(0), &key(*n)) != router.route(TableId(0), &key(0))).unwrap();
     let moved = |cell| {
         let row = Row { schema_version: 1, cells: vec![cell] };
-        let op = WriteOp::Put { row, fill_from: Some(key(other)) };
+        let op = WriteOp::Put { row, fill_from: Some(key(other)), is_insert: false };
         let write = Write { at: at(1), table: TableId(0), key: key(0), op };
         batch(vec![(at(1), Record::Write { transaction: id(1), write })])
     };
@@ -229,7 +229,7 @@ fn a_chunk_that_begins_with_a_fill_is_asked_for_where_its_old_key_lives() {
     let other = (1..).find(|n| of(*n) != of(0)).unwrap();
     let row = |cell| Row { schema_version: 1, cells: vec![cell] };
     let mut moved = put(1, 0);
-    moved.op = WriteOp::Put { row: row(Cell::Unchanged), fill_from: Some(key(other)) };
+    moved.op = WriteOp::Put { row: row(Cell::Unchanged), fill_from: Some(key(other)), is_insert: false };
     let deleted = Write { at: at(2), table: TableId(0), key: key(other), op: WriteOp::Delete };
     let writes = vec![moved, deleted];
     let mut assembler = BatchRouter::new(opening(2, Vec::new()));
@@ -243,8 +243,10 @@ fn a_chunk_that_begins_with_a_fill_is_asked_for_where_its_old_key_lives() {
     assert_eq!((request.connection, request.xid, &request.rolled_back[..]), (9, 7, &[5][..]));
     routed.filled(row(Cell::Null));
     let ops: Vec<_> = routed.parts.iter().map(|(tablet, part)| (*tablet, part.writes[0].op.clone())).collect();
-    let mut expected =
-        vec![(of(0), WriteOp::Put { row: row(Cell::Null), fill_from: None }), (of(other), WriteOp::Delete)];
+    let mut expected = vec![
+        (of(0), WriteOp::Put { row: row(Cell::Null), fill_from: None, is_insert: false }),
+        (of(other), WriteOp::Delete),
+    ];
     expected.sort_by_key(|(tablet, _)| *tablet);
     assert_eq!(ops, expected);
 }

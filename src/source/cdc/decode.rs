@@ -212,7 +212,7 @@ impl CdcDecoder {
         let op = match write.operation.ok_or(RecordFault::Unknown("a write"))? {
             pb::write::Operation::Put(row) => {
                 let (row, fill_from) = table.row(&write.key, row)?;
-                WriteOp::Put { row, fill_from }
+                WriteOp::Put { row, fill_from, is_insert: false }
             }
             pb::write::Operation::Delete(pb::Delete {}) => table.check_deleted(&write.key).map(|()| WriteOp::Delete)?,
             pb::write::Operation::Truncate(_) if !write.key.is_empty() => {

@@ -244,8 +244,11 @@ async fn records_arrive_as_they_were_sent() {
         write: Write { at: OpId::new(1, index), table: TableId(7), key: Key::from_columns([key]), op },
     };
     let cells = vec![Cell::Text(Bytes::from_static(b"42")), Cell::Unchanged, Cell::Null];
-    let op =
-        WriteOp::Put { row: Row { schema_version: 1, cells }, fill_from: Some(Key::from_columns([b"41".as_slice()])) };
+    let op = WriteOp::Put {
+        row: Row { schema_version: 1, cells },
+        fill_from: Some(Key::from_columns([b"41".as_slice()])),
+        is_insert: false,
+    };
     let records: Vec<Record> = batch.records.into_iter().map(|(_, record)| record).collect();
     assert_eq!(records[2], write_at(8, b"42", op), "numbered by the catalog");
     assert_eq!(records[3], write_at(9, b"41", WriteOp::Delete));

@@ -4,6 +4,7 @@ use super::source::PostgresSource;
 use crate::flow::Retention;
 use crate::postgres::Failure;
 use crate::postgres::Sql;
+use crate::problem::Kind;
 use crate::source::SourceError;
 use crate::source::postgres::server::inspect::{self, Slot};
 use crate::source::postgres::server::slot;
@@ -38,7 +39,7 @@ impl PostgresSource {
     /// Why it still stands.
     pub async fn drop_slot(&self, force: bool) -> Result<DropOutcome, SourceError> {
         let (label, name) = (self.target.label(), &self.options.slot);
-        let stop = |text: String| Err(SourceError::Stop(format!("{label}: {text}").into()));
+        let stop = |text: String| Err(SourceError::Stop(label.problem(Kind::SourceError, text)));
         let at = |failure: Failure| failure.at(&label);
         let mut sql = self.target.session().await?;
         for _ in 0..ATTEMPTS {

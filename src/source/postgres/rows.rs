@@ -4,6 +4,7 @@ use super::source::PostgresSource;
 use crate::coordinator::Spoken;
 use crate::postgres::Failure;
 use crate::postgres::{Sql, one_of, quote, settings};
+use crate::problem::Kind;
 use crate::record::{Column, Key, TableId, TableSchema};
 use crate::source::postgres::tables::copy::TableReader;
 use crate::source::postgres::tables::relation::{self, PublishedRelation};
@@ -91,6 +92,8 @@ impl PostgresSource {
              FROM pg_catalog.pg_current_snapshot() s";
         let text = self.ask(async |sql| sql.text(question).await).await?.unwrap_or_default();
         let numbers = text.split_once(' ').and_then(|(oldest, next)| oldest.parse().ok().zip(next.parse().ok()));
-        numbers.ok_or_else(|| SourceError::Stop(format!("{}: {text:?} is no snapshot", self.target.label()).into()))
+        numbers.ok_or_else(|| {
+            SourceError::Stop(self.target.label().problem(Kind::SourceError, format!("{text:?} is no snapshot")))
+        })
     }
 }

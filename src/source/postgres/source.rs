@@ -173,13 +173,10 @@ impl PostgresSource {
         let followed = self.followed.lock();
         match followed.as_ref().filter(|followed| !followed.is(identity)) {
             None => Ok(()),
-            Some(followed) => Err(SourceError::Retry(
-                format!(
-                    "{}: another server answers than the one that is followed: {identity} instead of {followed}",
-                    self.target.label()
-                )
-                .into(),
-            )),
+            Some(followed) => Err(SourceError::Retry(self.target.label().problem(
+                Kind::SourceUnavailable,
+                format!("another server answers than the one that is followed: {identity} instead of {followed}"),
+            ))),
         }
     }
 
@@ -256,7 +253,9 @@ impl Source for PostgresSource {
             Some(making) => Some(Box::new(making)),
             None => {
                 let label = self.target.label();
-                return Err(SourceError::Retry(format!("{label}: another process is making slot {slot:?}").into()));
+                return Err(SourceError::Retry(
+                    label.problem(Kind::SourceUnavailable, format!("another process is making slot {slot:?}")),
+                ));
             }
         };
         let rivals_from = self.rivals_from.load(Ordering::Relaxed);

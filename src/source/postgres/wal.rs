@@ -5,6 +5,7 @@ use super::decoding::frame::{lsn, parse_lsn};
 use super::server::failover::ServerIdentity;
 use crate::limits::{ARCHIVE_LOOK_EVERY, ARCHIVE_SWITCH_AGAIN};
 use crate::postgres::{Failure, Sql, quote};
+use crate::problem::Kind;
 use crate::source::SourceError;
 use crate::source::wal::{Wal, WalMark};
 use async_trait::async_trait;
@@ -46,11 +47,11 @@ impl Wal for PostgresSource {
             ),
             _ => return Ok(()),
         };
-        Err(SourceError::Stop(format!("{}: {fault}", self.target.label()).into()))
+        Err(SourceError::Stop(self.target.label().problem(Kind::SourceError, fault)))
     }
 
     async fn archive(&self, mark: &WalMark, deadline: Instant) -> Result<(), SourceError> {
-        let failed = |what: String| SourceError::Retry(format!("{}: {what}", self.target.label()).into());
+        let failed = |what: String| SourceError::Retry(self.target.label().problem(Kind::SourceUnavailable, what));
         let mut switched: Option<Instant> = None;
         loop {
             let Archiver { needed, last, failing } =

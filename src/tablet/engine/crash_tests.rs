@@ -99,7 +99,7 @@ fn key(name: &str) -> Key {
 fn op(name: &str, value: Option<Vec<u8>>, fill_from: Option<&str>) -> WriteOp {
     let text = |bytes: Vec<u8>| Cell::Text(bytes.into());
     let cells = vec![text(name.into()), value.map_or(Cell::Unchanged, text)];
-    WriteOp::Put { row: Row { schema_version: 1, cells }, fill_from: fill_from.map(key) }
+    WriteOp::Put { row: Row { schema_version: 1, cells }, fill_from: fill_from.map(key), is_insert: false }
 }
 
 fn writes(term: u64, ops: Vec<(&str, WriteOp)>) -> Vec<Write> {

@@ -66,7 +66,10 @@ impl Story {
                 let (key, op) = match *step {
                     Step::Insert(of) => {
                         *bag.entry(of).or_default() += 1;
-                        (content(of).at_place(term, index), WriteOp::Put { row: row(of), fill_from: None })
+                        (
+                            content(of).at_place(term, index),
+                            WriteOp::Put { row: row(of), fill_from: None, is_insert: false },
+                        )
                     }
                     Step::Remove(of) => match bag.get_mut(&of).filter(|count| **count > 0) {
                         Some(count) => {

@@ -94,7 +94,7 @@ mod tests {
     async fn update(tablet: &Engine<MemoryStore>, number: u64) {
         let write = |key: u64| {
             let cells = vec![Cell::Text(key.to_string().into()), Cell::Text(number.to_string().into())];
-            let op = WriteOp::Put { row: Row { schema_version: 1, cells }, fill_from: None };
+            let op = WriteOp::Put { row: Row { schema_version: 1, cells }, fill_from: None, is_insert: false };
             Write { at: OpId::new(number, key), table: TABLE, key: Key::from_columns([key.to_string().as_bytes()]), op }
         };
         let writes = (0..ROWS).map(write).collect();

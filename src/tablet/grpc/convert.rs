@@ -53,7 +53,7 @@ impl From<pb::TableSchema> for TableSchema {
 impl From<Write> for pb::Write {
     fn from(write: Write) -> Self {
         let operation = match write.op {
-            WriteOp::Put { row, fill_from } => {
+            WriteOp::Put { row, fill_from, .. } => {
                 pb::write::Operation::Put(pb::Put { row: Some(row.into()), fill_from: fill_from.map(|key| key.0) })
             }
             WriteOp::Delete => pb::write::Operation::Delete(cdc::Delete {}),
@@ -69,9 +69,11 @@ impl TryFrom<pb::Write> for Write {
 
     fn try_from(write: pb::Write) -> Result<Self, Malformed> {
         let op = match required("write.operation", write.operation)? {
-            pb::write::Operation::Put(put) => {
-                WriteOp::Put { row: required("put.row", put.row)?.try_into()?, fill_from: put.fill_from.map(Key) }
-            }
+            pb::write::Operation::Put(put) => WriteOp::Put {
+                row: required("put.row", put.row)?.try_into()?,
+                fill_from: put.fill_from.map(Key),
+                is_insert: false,
+            },
             pb::write::Operation::Delete(cdc::Delete {}) => WriteOp::Delete,
             pb::write::Operation::Truncate(cdc::Truncate {}) => WriteOp::Truncate,
             pb::write::Operation::Remove(row) => WriteOp::Remove(row.try_into()?),

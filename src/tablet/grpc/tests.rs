@@ -59,7 +59,7 @@ fn schema() -> impl Strategy<Value = TableSchema> {
 
 fn write() -> impl Strategy<Value = Write> {
     let op = prop_oneof![
-        (row(), option::of(key())).prop_map(|(row, fill_from)| WriteOp::Put { row, fill_from }),
+        (row(), option::of(key())).prop_map(|(row, fill_from)| WriteOp::Put { row, fill_from, is_insert: false }),
         Just(WriteOp::Delete),
         Just(WriteOp::Truncate),
     ];

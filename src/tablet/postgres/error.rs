@@ -12,6 +12,9 @@ pub(crate) const NO_ROW: &str = "02000";
 /// untorn's own code for a TRUNCATE of a table that several sources write to.
 pub(crate) const SHARED_TRUNCATE: &str = "UN002";
 
+/// untorn's own code for a table without a primary key that Citus has distributed.
+pub(crate) const DISTRIBUTED_WITHOUT_KEY: &str = "UN003";
+
 /// Whether the error passes, or is fixed at the server: then the statement is tried again and again.
 fn is_transient(code: &str) -> bool {
     ["", "25006", "55P03", "57P01", "57P02", "57P03", "28P01", "28000", "57014", "40001", "40P01", "55006"]

@@ -274,7 +274,8 @@ fn write(at: OpId, Change { key: (table, id), op }: &Change, schema: &TableSchem
     let text = |text: &str| Cell::Text(text.to_owned().into());
     let key = Key::from_columns([id.as_bytes()]);
     let cells = |value: &super::history::Value, large: Cell| vec![text(id), text(&value[0]), large];
-    let row = |cells| WriteOp::Put { row: Row { schema_version: schema.version, cells }, fill_from: None };
+    let row =
+        |cells| WriteOp::Put { row: Row { schema_version: schema.version, cells }, fill_from: None, is_insert: false };
     let (key, op) = match op {
         // This kind of source always sends whole rows.
         Op::Insert(value) | Op::Update { value, .. } | Op::Rekey { value, .. } => {

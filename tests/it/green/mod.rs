@@ -24,6 +24,7 @@ mod commands;
 mod equality;
 mod functions;
 mod identity;
+mod key_overlaps;
 mod lost_slot;
 mod metrics;
 mod migrations;

@@ -80,10 +80,8 @@ fn run_command(program: &Path, daemon: &Daemon, line: &str) -> Result<(), String
     std::os::unix::fs::symlink(program, directory.path().join("untorn")).expect("a link can be made");
     let path = format!("{}:{}", directory.path().display(), std::env::var("PATH").unwrap_or_default());
 
-    let config = daemon.config().display().to_string();
-    let words: Vec<&str> = line.split(' ').map(|word| if word == "FILE" { &config } else { word }).collect();
     let mut shell = limited();
-    shell.args(["sh", "-c", &words.join(" ")]).env("PATH", path).env("UNTORN_ADMIN", daemon.admin_url());
+    shell.args(["sh", "-c", line]).env("PATH", path).env("UNTORN_ADMIN", daemon.admin_url());
     succeeded(&format!("`{line}`"), &shell.stdin(Stdio::null()).output().expect("sh runs"))
 }
 

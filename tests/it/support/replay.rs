@@ -247,8 +247,10 @@ impl Replay {
                 assert_eq!(write.at, at);
                 let name = self.catalog.newest(write.table).name;
                 let what = match &write.op {
-                    WriteOp::Put { row, fill_from: None } => format!("put {name}{:?} {}", write.key, text(&row.cells)),
-                    WriteOp::Put { row, fill_from: Some(from) } => {
+                    WriteOp::Put { row, fill_from: None, .. } => {
+                        format!("put {name}{:?} {}", write.key, text(&row.cells))
+                    }
+                    WriteOp::Put { row, fill_from: Some(from), .. } => {
                         format!("put {name}{:?} {} from {from:?}", write.key, text(&row.cells))
                     }
                     WriteOp::Delete => format!("delete {name}{:?}", write.key),
@@ -300,7 +302,7 @@ impl Replay {
     fn apply(&mut self, write: Write) {
         let table = self.catalog.newest(write.table).name;
         match write.op {
-            WriteOp::Put { row, fill_from } => {
+            WriteOp::Put { row, fill_from, .. } => {
                 let from = fill_from.unwrap_or_else(|| write.key.clone());
                 let old = self.rows.get(&(table.clone(), from)).cloned();
                 let cells = row.cells.into_iter().enumerate().map(|(index, cell)| match cell {

@@ -68,6 +68,7 @@ impl Transaction {
             op: WriteOp::Put {
                 row: Row { schema_version: 1, cells: vec![text(*account as i64), text(*balance)] },
                 fill_from: None,
+                is_insert: false,
             },
         };
         (0..).zip(here).map(write).collect()

@@ -76,7 +76,8 @@ impl Shape {
     pub fn insert(&self, tuple: TupleData, stream: &str, place: (u64, u64)) -> Result<KeyedOp, UnreadableChange> {
         let cells = self.cells(tuple, None)?;
         let key = self.row_key(&cells, stream, place)?;
-        Ok((key, self.put(cells, None)))
+        let row = Row { schema_version: self.schema.version, cells };
+        Ok((key, WriteOp::Put { row, fill_from: None, is_insert: !self.keyless() }))
     }
 
     /// The key of a row, its own or an invented one.
@@ -160,7 +161,7 @@ impl Shape {
     }
 
     fn put(&self, cells: Vec<Cell>, fill_from: Option<Key>) -> WriteOp {
-        WriteOp::Put { row: Row { schema_version: self.schema.version, cells }, fill_from }
+        WriteOp::Put { row: Row { schema_version: self.schema.version, cells }, fill_from, is_insert: false }
     }
 
     /// The cells of a tuple. What was not sent is taken from the old row where that has it: all of it under identity

@@ -4,6 +4,7 @@ use super::failover::ServerIdentity;
 use super::inspect::{copy_name, inspect};
 use crate::limits::{PATIENCE_MAX, SLOT_LOCK_TIMEOUT};
 use crate::postgres::{Failure, Sql, Target, literal, quote};
+use crate::problem::Kind;
 use crate::source::SourceError;
 use crate::source::postgres::decoding::charset::is_unencodable;
 use crate::source::postgres::decoding::frame::{lsn, parse_lsn};
@@ -64,23 +65,22 @@ pub async fn create(
     server.suits(&label, publication)?;
     if let Some(old) = server.slot {
         if let Some(pid) = old.active_pid {
-            return Err(SourceError::Retry(format!("{label}: slot {slot:?} is in use by process {pid}").into()));
+            return Err(SourceError::Retry(
+                label.problem(Kind::SourceUnavailable, format!("slot {slot:?} is in use by process {pid}")),
+            ));
         }
         if old.plugin != "pgoutput" {
-            return Err(SourceError::Stop(
-                format!(
-                    "{label}: slot {slot:?} belongs to something else (plugin {:?}); choose another name",
-                    old.plugin
-                )
-                .into(),
-            ));
+            return Err(SourceError::Stop(label.problem(
+                Kind::SlotForeign,
+                format!("slot {slot:?} belongs to something else (plugin {:?}); choose another name", old.plugin),
+            )));
         }
         // One statement: this process may be frozen between two.
         let drop = "SELECT pg_catalog.pg_drop_replication_slot(slot_name) FROM pg_catalog.pg_replication_slots
             WHERE slot_name = $1 AND (restart_lsn >= $2::text::pg_lsn) IS NOT TRUE";
         if sql.query(drop, &[&slot, &lsn(rivals_from)]).await.map_err(at)?.is_empty() {
             return Err(SourceError::Retry(
-                format!("{label}: another process has made slot {slot:?} meanwhile").into(),
+                label.problem(Kind::SourceUnavailable, format!("another process has made slot {slot:?} meanwhile")),
             ));
         }
     }
@@ -126,16 +126,22 @@ async fn create_as(
         Err(failure) if failure.code == "55P03" => {
             patience.grow();
             let who = blockers(&mut sql, lock_timeout).await.map_err(at)?;
-            return Err(SourceError::Retry(format!("{label}: creating slot {slot:?} waits for {who}").into()));
+            return Err(SourceError::Retry(
+                label.problem(Kind::SourceUnavailable, format!("creating slot {slot:?} waits for {who}")),
+            ));
         }
         Err(failure) => return Err(at(failure)),
     };
     patience.reset();
     let (Some(Some(start)), Some(Some(snapshot))) = (row.get(1), row.get(2)) else {
-        return Err(SourceError::Stop(format!("{label}: the server created slot {slot:?} without a snapshot").into()));
+        return Err(SourceError::Stop(
+            label.problem(Kind::SourceError, format!("the server created slot {slot:?} without a snapshot")),
+        ));
     };
     let start = parse_lsn(start).ok_or_else(|| {
-        SourceError::Stop(format!("{label}: slot {slot:?} starts at {start:?}, which is no position").into())
+        SourceError::Stop(
+            label.problem(Kind::SourceError, format!("slot {slot:?} starts at {start:?}, which is no position")),
+        )
     })?;
     // The snapshot dies with the session's next command, so it is taken over while the session waits.
     let begin =
@@ -254,14 +260,16 @@ impl SlotReading {
     pub fn ended(&self, failure: &Failure, target: &Target) -> SourceError {
         if !self.in_binary && is_unencodable(failure) && target.read_raw() {
             let cause = "a text has a character that UTF-8 lacks, and texts are read as they are stored";
-            return SourceError::Retry(format!("{}: {cause} ({})", target.label(), failure.message).into());
+            return SourceError::Retry(
+                target.label().problem(Kind::SourceUnavailable, format!("{cause} ({})", failure.message)),
+            );
         }
         if self.in_binary || !is_too_long(failure) {
             return failure.while_decoding(&target.label());
         }
         self.too_long.store(true, Ordering::Relaxed);
         let cause = "a value is too long to be written as text, and is read in another form";
-        SourceError::Retry(format!("{}: {cause} ({})", target.label(), failure.message).into())
+        SourceError::Retry(target.label().problem(Kind::SourceUnavailable, format!("{cause} ({})", failure.message)))
     }
 
     /// The command that streams what ends above a position.

@@ -29,6 +29,7 @@ use crate::limits::{
     BLOCKS_TELL_EVERY, CONNECT_TIMEOUT, CONNECTION_DEAD_AFTER, SLOT_LOCK_TIMEOUT,
 };
 use crate::postgres::{Failure, Sql, literal};
+use crate::problem::Kind;
 use crate::source::SourceError;
 use crate::source::postgres::decoding::frame::{keepalive, parse_lsn};
 use crate::source::postgres::server::failover::ServerIdentity;
@@ -180,7 +181,9 @@ impl Connection {
             return Ok(());
         }
         let label = self.target.label();
-        Err(SourceError::Retry(format!("{label}: another server answers than at the beginning: {identity}").into()))
+        Err(SourceError::Retry(
+            label.problem(Kind::SourceUnavailable, format!("another server answers than at the beginning: {identity}")),
+        ))
     }
 }
 

@@ -2,6 +2,7 @@
 
 use crate::limits;
 use crate::postgres::{Failure, Target};
+use crate::problem::Kind;
 use crate::record::HybridTime;
 use crate::source::SourceError;
 use crate::source::postgres::decoding::frame;
@@ -293,7 +294,7 @@ impl Feed {
         if far_behind && self.time.is_too_long() {
             let mib = (wanted - received) >> 20;
             return Err(SourceError::Retry(
-                format!("{}: {mib} MiB behind: to be read in blocks", target.label()).into(),
+                target.label().problem(Kind::SourceUnavailable, format!("{mib} MiB behind: to be read in blocks")),
             ));
         }
         if wanted > self.pinged_for {

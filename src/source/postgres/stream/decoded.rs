@@ -5,6 +5,7 @@ use super::connection::{FrameGroup, Positions};
 use crate::coordinator::MarkerFault;
 use crate::metrics::{CAUSE, MARKER_FAULTS};
 use crate::postgres::{Failure, Sql, Target};
+use crate::problem::Kind;
 use crate::record::{HybridTime, OpId};
 use crate::source::postgres::decoding::assemble::{Change, TransactionAssembler};
 use crate::source::postgres::decoding::charset::Charset;
@@ -119,8 +120,9 @@ impl PostgresStream {
                     Passage::Goes => {}
                     Passage::Taken => return Ok(()),
                     Passage::Reopen => {
-                        self.state.failed =
-                            Some(SourceError::Retry(format!("{}: {SHARDS_CHANGE}", self.target.label()).into()));
+                        self.state.failed = Some(SourceError::Retry(
+                            self.target.label().problem(Kind::SourceUnavailable, SHARDS_CHANGE),
+                        ));
                         return Ok(());
                     }
                 }
@@ -178,7 +180,7 @@ impl PostgresStream {
         }
         let Some((_, change, sent_at, message)) = self.state.missing.take() else { return Ok(()) };
         let ended = self.assembler.message(change, sent_at, *message);
-        ended.map_err(|damage| SourceError::Stop(format!("{}: {damage}", self.target.label()).into()))
+        ended.map_err(|damage| SourceError::Stop(self.target.label().problem(Kind::SourceError, damage.to_string())))
     }
 
     /// Puts a change's binary values into words, and takes it.
@@ -205,7 +207,7 @@ impl PostgresStream {
         }
         let Some((change, sent_at, message)) = state.binary_row.take() else { return Ok(()) };
         let taken = self.assembler.message(change, sent_at, *message);
-        taken.map_err(|damage| SourceError::Stop(format!("{}: {damage}", self.target.label()).into()))
+        taken.map_err(|damage| SourceError::Stop(self.target.label().problem(Kind::SourceError, damage.to_string())))
     }
 
     /// Learns the shape of the table that waits for it. Starts anew when it is cancelled, but keeps the session: else a
@@ -302,7 +304,8 @@ impl Stream for PostgresStream {
                 && let Some(frame) = self.state.frames.pop_front()
             {
                 if let Err(damage) = self.take(frame) {
-                    self.state.failed = Some(SourceError::Stop(format!("{}: {damage}", self.target.label()).into()));
+                    self.state.failed =
+                        Some(SourceError::Stop(self.target.label().problem(Kind::SourceError, damage.to_string())));
                 }
                 continue;
             }
@@ -332,7 +335,9 @@ impl Stream for PostgresStream {
         {
             in_binary.store(false, Ordering::Relaxed);
             let cause = "the value that was too long is passed, and the others are read as text again";
-            self.state.failed.get_or_insert(SourceError::Retry(format!("{}: {cause}", self.target.label()).into()));
+            self.state
+                .failed
+                .get_or_insert(SourceError::Retry(self.target.label().problem(Kind::SourceUnavailable, cause)));
         }
     }
 

@@ -50,7 +50,7 @@ impl PostgresSnapshot {
         let at = |failure: Failure| failure.at(&label);
         let mut published = relation::published(&mut holder, publication).await.map_err(at)?;
         relation::keep(&mut published, &rules)
-            .map_err(|clash| SourceError::Stop(format!("{label}: {clash}").into()))?;
+            .map_err(|clash| SourceError::Stop(label.problem(Kind::SourceError, clash)))?;
         holder.text("SET idle_in_transaction_session_timeout = 0").await.map_err(at)?;
         let name = holder.text("SELECT pg_catalog.pg_export_snapshot()").await.map_err(at)?.unwrap_or_default();
         let seen = seen_now(&mut holder).await.map_err(at)?;
@@ -79,7 +79,9 @@ impl SourceSnapshot for PostgresSnapshot {
         let label = self.target.label();
         let found = self.published.iter().find(|published| published.name == table);
         let Some(published) = found else {
-            return Err(SourceError::Retry(format!("{label}: table {table} has left the publication").into()));
+            return Err(SourceError::Retry(
+                label.problem(Kind::SourceUnavailable, format!("table {table} has left the publication")),
+            ));
         };
         let mut sql = self.target.session().await?;
         let begin = format!(
@@ -90,7 +92,7 @@ impl SourceSnapshot for PostgresSnapshot {
         if let Some(distributed) = &published.distributed {
             match distributed.misplaced_row(&mut sql).await {
                 Ok(None) => {}
-                Ok(Some(cause)) => return Err(SourceError::Stop(format!("{label}: {cause}").into())),
+                Ok(Some(cause)) => return Err(SourceError::Stop(label.problem(Kind::SourceError, cause))),
                 Err(failure) => return Err(unread(&self.target, published, failure).await),
             }
         }
@@ -118,7 +120,9 @@ async fn unread(target: &Target, table: &PublishedRelation, failure: Failure) ->
     // No such table, schema or column: the publication is looked at again, and says what there is by now.
     if matches!(&*failure.code, "42P01" | "3F000" | "42703") {
         let cause = "was altered, renamed or dropped before its copy began";
-        return SourceError::Retry(format!("{label}: table {name} {cause}: {}", failure.message).into());
+        return SourceError::Retry(
+            label.problem(Kind::SourceUnavailable, format!("table {name} {cause}: {}", failure.message)),
+        );
     }
     if let Some(error) = lacks_rights(target, table, &failure).await {
         return error;
@@ -232,7 +236,7 @@ impl TableReader {
     ) -> Result<Self, SourceError> {
         let label = target.label();
         if let Some(cause) = table.distributed.as_ref().and_then(|table| table.missing_shard()) {
-            return Err(SourceError::Stop(format!("{label}: {cause}").into()));
+            return Err(SourceError::Stop(label.problem(Kind::SourceError, cause)));
         }
         // A policy would leave rows out without a word; so the server refuses.
         sql.text("SET row_security = off").await.map_err(|failure| failure.at(&label))?;
@@ -276,25 +280,25 @@ impl TableReader {
                 }
             }
         }
-        SourceError::Stop(format!(
-            "{label}: table {} holds a value that PostgreSQL cannot write as text, because that takes more than a gibibyte{found}; \
+        SourceError::Stop(label.problem(Kind::SourceError, format!("table {} holds a value that PostgreSQL cannot write as text, because that takes more than a gibibyte{found}; \
              delete the row, or make the value shorter ({})",
             relation.quoted(),
-            failure.message
-        ).into())
+            failure.message)))
     }
 
     /// What becomes of a text that the server cannot say in UTF-8: the next attempt reads texts as they are stored.
     fn reads_raw(&self, failure: &Failure) -> SourceError {
         let (label, table) = (self.target.label(), self.table.relation.quoted());
         if self.target.read_raw() {
-            return SourceError::Retry(
-                format!("{label}: table {table} is read as it is stored: {}", failure.message).into(),
-            );
+            return SourceError::Retry(label.problem(
+                Kind::SourceUnavailable,
+                format!("table {table} is read as it is stored: {}", failure.message),
+            ));
         }
-        SourceError::Stop(
-            format!("{label}: table {table} cannot be copied: {}; {ENCODING_REMEDY}", failure.message).into(),
-        )
+        SourceError::Stop(label.problem(
+            Kind::SourceError,
+            format!("table {table} cannot be copied: {}; {ENCODING_REMEDY}", failure.message),
+        ))
     }
 
     /// Whether what was read is what the snapshot saw. Nobody holds a lock on a table before it is its turn. One that was
@@ -314,7 +318,7 @@ impl TableReader {
             if answer.map_err(|failure| failure.at(&label))?.first().is_some_and(|row| row.get(0)) {
                 let cause = "was rewritten or replaced before its copy began";
                 return Err(SourceError::Retry(
-                    format!("{label}: table {name} {cause}: a new snapshot is taken").into(),
+                    label.problem(Kind::SourceUnavailable, format!("table {name} {cause}: a new snapshot is taken")),
                 ));
             }
         }
@@ -362,7 +366,11 @@ impl CopyReader for TableReader {
                         .map_err(|unreadable| unreadable.cause.to_string())
                 };
                 let row = row.and_then(copied);
-                let damage = |e| SourceError::Stop(format!("{label}: copying {}: {e}", self.shape.schema.name).into());
+                let damage = |e| {
+                    SourceError::Stop(
+                        label.problem(Kind::SourceError, format!("copying {}: {e}", self.shape.schema.name)),
+                    )
+                };
                 page.push(row.map_err(damage)?);
                 self.count += 1;
             }

@@ -225,17 +225,17 @@ impl<S: Store> TabletState<S> {
     fn apply_write(&mut self, applying: &mut Applying<'_>, write: &StoredWrite<'_>) -> Result {
         let stream = applying.branch.stream;
         applying.number = self.number_beside_copy(write.table, applying.branch);
-        if applying.noted && (write.op.deletes() || matches!(write.op, StoredOp::Put(_))) {
+        if applying.noted && (write.op.deletes() || matches!(write.op, StoredOp::Put(_) | StoredOp::Insert(_))) {
             // What the transaction wrote of the row before waits for nothing any more.
             let note = keys::unfilled(write.table, stream, applying.time, write.key.0);
             applying.step.batch.delete(Space::Undecided, note);
-            if let (Some(filling), StoredOp::Put(_)) = (&mut applying.filling, write.op) {
+            if let (Some(filling), StoredOp::Put(_) | StoredOp::Insert(_)) = (&mut applying.filling, write.op) {
                 filling.waiting.remove(&(stream, write.table, write.key.0.to_vec()));
             }
         }
         let (found, removal);
         let (write, row) = match write.op {
-            StoredOp::Put(row) => (write, Some(row)),
+            StoredOp::Put(row) | StoredOp::Insert(row) => (write, Some(row)),
             StoredOp::Fill { .. } => {
                 let Some(filled) = self.fill_applied(applying, write)? else { return Ok(()) };
                 found = filled;

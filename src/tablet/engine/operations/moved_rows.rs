@@ -114,7 +114,7 @@ impl<S: Store> TabletState<S> {
             StoredOp::Truncate => KeyEffect::Gone,
             _ if write.key.0 != key => return Ok(()),
             StoredOp::Delete | StoredOp::Remove(_) => KeyEffect::Gone,
-            StoredOp::Put(row) => KeyEffect::Row(decode_row(row.0)?),
+            StoredOp::Put(row) | StoredOp::Insert(row) => KeyEffect::Row(decode_row(row.0)?),
             StoredOp::Fill { row, from: None } => {
                 let mut row = decode_row(row.0)?;
                 if let KeyEffect::Row(base) = found {

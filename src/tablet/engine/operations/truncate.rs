@@ -106,7 +106,7 @@ impl<S: Store> TabletState<S> {
         let truncations = self.shared.truncations();
         let emptied = |write: &StoredWrite<'_>, stream| {
             let above = truncations.first_above(write.table, stream, applying.time)?;
-            matches!(write.op, StoredOp::Put(_) | StoredOp::Fill { .. }).then_some(above.time)
+            matches!(write.op, StoredOp::Put(_) | StoredOp::Insert(_) | StoredOp::Fill { .. }).then_some(above.time)
         };
         let mut times = BTreeSet::new();
         for (id, branch) in here {

@@ -31,7 +31,7 @@ impl StoredBranch {
                 StoredOp::Truncate => self.truncations.push((write.table, self.writes)),
                 StoredOp::Fill { from, .. } => self.looks_back |= from.is_some(),
                 StoredOp::Delete | StoredOp::Remove(_) => self.looks_back |= Key::is_content(write.key.0),
-                StoredOp::Put(_) => {}
+                StoredOp::Put(_) | StoredOp::Insert(_) => {}
             }
             self.writes += 1;
         }

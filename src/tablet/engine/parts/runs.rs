@@ -371,7 +371,7 @@ mod tests {
         let branch = |index: u64| {
             let name = format!("{term}-{index}");
             let (key, cells) = (Key::from_columns([name.as_bytes()]), vec![Cell::Text(name.into()), Cell::Null]);
-            let op = WriteOp::Put { row: Row { schema_version: 1, cells }, fill_from: None };
+            let op = WriteOp::Put { row: Row { schema_version: 1, cells }, fill_from: None, is_insert: false };
             let writes = vec![Write { at: OpId::new(term, index), table: TABLE, key, op }];
             BranchWrites { branch: opened(term, index), number: 0, writes, adopt: None }
         };

@@ -203,6 +203,8 @@ impl<S: Store> PostgresTablet<S> {
         }
         server.forget_skipped(to);
         self.note_applied(server, group.decisions());
+        // The next session reads them if this one fails.
+        self.incomplete.find_overlaps(session).await?;
         Ok(has_changed)
     }
 }

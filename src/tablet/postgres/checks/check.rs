@@ -9,6 +9,7 @@ use crate::tablet::postgres::error::tablet_error;
 use crate::tablet::postgres::sessions::take_over::{FORMAT, no_prepared_transactions};
 use crate::tablet::postgres::tables::catalogue::{CatalogTable, catalogued};
 use crate::tablet::postgres::tables::find::{Lineage, MissingPolicy, ShapeError, find, other_types};
+use crate::tablet::postgres::tables::names::alter_type;
 use crate::tablet::postgres::tables::types::Types;
 use crate::tablet::postgres::tables::{create, names, partitions, types};
 use std::collections::BTreeSet;
@@ -308,7 +309,7 @@ impl ServerCheck<'_> {
             self.found(
                 false,
                 &format!("column {name} of table {quoted} is {held} here and {wanted} at the source: values may be changed or refused"),
-                format!("ALTER TABLE {quoted} ALTER COLUMN {name} TYPE {sql_type} USING {name}::text::{sql_type};"),
+                alter_type(&quoted, &name, &sql_type),
             );
         }
         let is_sent = |name: &str| table.columns.iter().any(|column| column.name == name);

@@ -2,12 +2,12 @@
 //! that refuses them here is one that the source does not have, or does not apply to them.
 
 use super::onward_publication;
-use crate::postgres::{Failure, Sql, quote};
+use crate::postgres::{Failure, Sql, literal, quote};
 use crate::problem::{Details, Kind, Problem};
-use crate::tablet::postgres::error::NO_ROW;
+use crate::tablet::postgres::error::{DISTRIBUTED_WITHOUT_KEY, NO_ROW};
 use crate::tablet::postgres::tables::catalogue::catalogued;
 use crate::tablet::postgres::tables::find::other_types;
-use crate::tablet::postgres::tables::names::quoted;
+use crate::tablet::postgres::tables::names::{alter_type, quoted};
 use crate::tablet::postgres::tables::shape::TableShape;
 use std::collections::BTreeSet;
 
@@ -82,9 +82,7 @@ pub(crate) async fn advise(
         }
         code if code.starts_with("22") => {
             let held = catalogued(sql, table).await?;
-            let alter = |(name, _, wanted): (String, String, String)| {
-                format!("ALTER TABLE {table} ALTER COLUMN {name} TYPE {0} USING {name}::text::{0};", quote(&wanted))
-            };
+            let alter = |(name, _, wanted): (String, String, String)| alter_type(table, &name, &quote(&wanted));
             let fixes: Vec<String> = held.iter().flat_map(|held| other_types(&shape.schema, held)).map(alter).collect();
             if fixes.is_empty() {
                 return Ok(problem);
@@ -92,6 +90,7 @@ pub(crate) async fn advise(
             let problem = Problem::from(Details { kind: Kind::ColumnType, ..problem.into_details() });
             problem.with_remedy("the source has sent it for a column of another type").with_sql(fixes.join("\n"))
         }
+        DISTRIBUTED_WITHOUT_KEY => problem.with_sql(format!("SELECT undistribute_table({});", literal(table))),
         NO_ROW => problem.with_remedy("put the row back"),
         _ => problem,
     })

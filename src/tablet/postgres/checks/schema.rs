@@ -9,10 +9,11 @@ use crate::tablet::postgres::sessions::take_over::RESET;
 use crate::tablet::postgres::state::PostgresTablet;
 use crate::tablet::postgres::tables::catalog_watch::{CatalogWatch, HeldTable};
 use crate::tablet::postgres::tables::find::{Lineage, MissingPolicy, ShapeError, find};
-use crate::tablet::postgres::tables::names::quoted;
-use crate::tablet::schema::{ExpectedTable, ReplicaSchema, Verdict};
+use crate::tablet::postgres::tables::names::{alter_type, quoted};
+use crate::tablet::schema::{ExpectedTable, ReplicaSchema, TableProblems, Verdict};
 use crate::tablet::store::Store;
 use async_trait::async_trait;
+use std::sync::Arc;
 
 #[async_trait]
 impl<S: Store> ReplicaSchema for PostgresTablet<S> {
@@ -78,6 +79,10 @@ impl<S: Store> ReplicaSchema for PostgresTablet<S> {
         let remedy = format!("keep it with `{}`, or drop it{with}", command("skip --table", table));
         let problem = catalog.target.label().problem(Kind::TableDropped, message).of_table(table);
         Ok(Some(problem.with_remedy(remedy).with_sql(format!("DROP TABLE {name}{cascade};"))))
+    }
+
+    fn overlaps(&self) -> Arc<TableProblems> {
+        self.incomplete.overlaps()
     }
 
     fn reset_sql(&self) -> Vec<(String, String)> {
@@ -157,7 +162,7 @@ fn rounds(server: &Server, table: &TableDefinition, held: &HeldTable) -> Option<
         columns.push(format!("column {name} of table {altered} is {here} here and {wanted} at the source"));
         // A domain or composite type of the same name must be changed itself.
         if here != wanted {
-            sql.push(format!("ALTER TABLE {altered} ALTER COLUMN {name} TYPE {wanted} USING {name}::text::{wanted};"));
+            sql.push(alter_type(&altered, &name, &wanted));
         }
     }
     let problem = server.problem(Kind::ColumnType, format!("{}, so values may be rounded", columns.join("; ")));
@@ -176,9 +181,7 @@ fn detached(server: &Server, table: &TableDefinition, held: &HeldTable, parent: 
         let (here, column, wanted) = (held.columns.get(column), quote(column), &wanted.sql);
         match here {
             Some(here) if here.sql == *wanted => {}
-            Some(_) => sql.push(format!(
-                "ALTER TABLE {name} ALTER COLUMN {column} TYPE {wanted} USING {column}::text::{wanted};"
-            )),
+            Some(_) => sql.push(alter_type(&name, &column, &wanted)),
             None => sql.push(format!("ALTER TABLE {name} ADD COLUMN {column} {wanted};")),
         }
     }

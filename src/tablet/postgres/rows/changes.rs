@@ -22,6 +22,8 @@ pub struct ColumnarRows {
     /// The same as the server's types, where they can be written so; see [`binary`].
     values: Vec<Option<Array>>,
     pub count: u64,
+    /// For each row that is put or deleted, whether a source's INSERT brought its key, which the server should therefore lack.
+    pub inserted: Vec<bool>,
 }
 
 /// A row whose unchanged cells the server holds under another key.
@@ -45,6 +47,8 @@ pub struct TableChanges {
     /// The streams that wrote to it.
     pub streams: BTreeSet<SourceTabletId>,
     pub truncated: bool,
+    /// See [`TableEffect::overlap`].
+    pub overlap: Option<Key>,
     pub moved: Vec<MovedRow>,
     /// The key columns of rows to delete.
     pub deletes: Option<ColumnarRows>,
@@ -79,7 +83,7 @@ pub struct Changes {
 impl ColumnarRows {
     fn new(shape: &Arc<TableShape>, given: Vec<bool>) -> Self {
         let texts = given.iter().filter(|given| **given).map(|_| Array::default()).collect();
-        Self { shape: Arc::clone(shape), given, texts, values: Vec::new(), count: 0 }
+        Self { shape: Arc::clone(shape), given, texts, values: Vec::new(), count: 0, inserted: Vec::new() }
     }
 
     /// Adds the given ones of a row's cells.
@@ -237,12 +241,13 @@ fn of_table(
     (is_wanted, all): (&mut impl FnMut() -> bool, bool),
 ) -> Result<Vec<TableChanges>, RunError> {
     let shape = newest(shapes, id).ok_or_else(|| RunError::Unknown(vec![(id, 0)]))?;
-    let mut keys: Vec<(&[u8], &RowEffect<'_>)> = table.keys.iter().map(|(key, effect)| (*key, effect)).collect();
+    let mut keys: Vec<_> = table.keys.iter().map(|(key, effect)| (*key, effect, false)).collect();
+    table.inserted.iter().for_each(|&index| keys[index].2 = true);
     if shape.integer_key {
         // As the server's index is sorted, but for negative ones, which are together at least.
-        keys.sort_by(|(a, _), (b, _)| (a.len(), a).cmp(&(b.len(), b)));
+        keys.sort_by(|(a, ..), (b, ..)| (a.len(), a).cmp(&(b.len(), b)));
     } else {
-        keys.sort_by_key(|(key, _)| *key);
+        keys.sort_by_key(|(key, ..)| *key);
     }
     let mut shards: Vec<ChangesBuilder<'_>> =
         shape.sharding.servers().iter().map(|_| ChangesBuilder::new(shapes, id, shape)).collect();
@@ -253,17 +258,17 @@ fn of_table(
             building.remove(&row(bytes)?)?;
         }
     }
-    for (key, effect) in keys {
+    for (key, effect, is_inserted) in keys {
         if !is_wanted() {
             continue;
         }
         let Some(building) = shards.get_mut(shape.sharding.of(key)) else { continue };
         match effect {
-            RowEffect::Put(bytes) => building.put(&row(bytes)?)?,
-            RowEffect::Merged(row) => building.put(row)?,
+            RowEffect::Put(bytes) => building.put(&row(bytes)?, is_inserted)?,
+            RowEffect::Merged(row) => building.put(row, is_inserted)?,
             RowEffect::Patch(row) => building.patch(row)?,
             RowEffect::Moved { row, from } => building.move_here(row, from)?,
-            RowEffect::Delete => building.delete(key)?,
+            RowEffect::Delete => building.delete(key, is_inserted)?,
         }
     }
     let at_server = |(&server, building): (&usize, ChangesBuilder<'_>)| {
@@ -273,6 +278,7 @@ fn of_table(
             shape: Arc::clone(shape),
             streams: table.streams.clone(),
             truncated: table.truncated && all,
+            overlap: table.overlap.map(|key| Key(bytes::Bytes::copy_from_slice(key))),
             moved,
             deletes: deletes.map(ColumnarRows::with_values),
             removes: removes.into_values().map(ColumnarRows::with_values).collect(),
@@ -310,8 +316,10 @@ impl<'a> ChangesBuilder<'a> {
         Ok(Arc::clone(shape))
     }
 
-    fn put(&mut self, row: &RowRef<'_>) -> Result<(), RunError> {
-        self.whole(|building| &mut building.puts, row)
+    fn put(&mut self, row: &RowRef<'_>, is_inserted: bool) -> Result<(), RunError> {
+        self.whole(|building| &mut building.puts, row)?;
+        self.puts.entry(row.version).and_modify(|rows| rows.inserted.push(is_inserted));
+        Ok(())
     }
 
     fn remove(&mut self, row: &RowRef<'_>) -> Result<(), RunError> {
@@ -354,7 +362,7 @@ impl<'a> ChangesBuilder<'a> {
         Ok(())
     }
 
-    fn delete(&mut self, key: &[u8]) -> Result<(), RunError> {
+    fn delete(&mut self, key: &[u8], is_inserted: bool) -> Result<(), RunError> {
         let shape = self.shape;
         let given: Vec<bool> = (0..shape.columns.len()).map(|place| shape.key.contains(&place)).collect();
         let rows = self.deletes.get_or_insert_with(|| ColumnarRows::new(shape, given));
@@ -367,6 +375,7 @@ impl<'a> ChangesBuilder<'a> {
         for (&place, text) in shape.key.iter().zip(&texts) {
             cells[place] = CellRef::Text(text);
         }
+        rows.inserted.push(is_inserted);
         rows.push(&cells)
     }
 }

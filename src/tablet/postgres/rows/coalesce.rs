@@ -52,6 +52,10 @@ pub struct TableEffect<'a> {
     pub streams: BTreeSet<SourceTabletId>,
     /// Its keys, in the order in which they came: mostly that of the server's index.
     pub keys: IndexMap<&'a [u8], RowEffect<'a>, FxBuildHasher>,
+    /// The indexes in `keys` of those whose first write is an INSERT, ascending: the server should not have them.
+    pub inserted: Vec<usize>,
+    /// A key that was inserted while an earlier write of the run had left a row under it.
+    pub overlap: Option<&'a [u8]>,
     /// Rows without a key that go: the key of their content, and a row that holds it.
     pub removed: Vec<(&'a [u8], &'a [u8])>,
     /// The version under which each stream writes its rows without a key.
@@ -71,10 +75,16 @@ impl<'a> TableEffect<'a> {
         let key = write.key.0;
         match write.op {
             StoredOp::Put(row) => drop(self.keys.insert(key, RowEffect::Put(row.0))),
+            StoredOp::Insert(row) => match self.keys.insert_full(key, RowEffect::Put(row.0)) {
+                (index, None) => self.inserted.push(index),
+                (_, Some(RowEffect::Delete)) => {}
+                (_, Some(_)) => self.overlap = Some(key),
+            },
             StoredOp::Delete => drop(self.keys.insert(key, RowEffect::Delete)),
             StoredOp::Remove(row) => self.removed.push((key, row.0)),
             StoredOp::Truncate => {
                 self.keys.clear();
+                self.inserted.clear();
                 self.removed.clear();
                 self.truncated = true;
             }
@@ -197,7 +207,9 @@ impl PutBy {
                 self.keys.remove(&place);
                 true
             }
-            StoredOp::Put(_) | StoredOp::Fill { .. } => *self.keys.entry(place).or_insert(stream) == stream,
+            StoredOp::Put(_) | StoredOp::Insert(_) | StoredOp::Fill { .. } => {
+                *self.keys.entry(place).or_insert(stream) == stream
+            }
             StoredOp::Truncate | StoredOp::Remove(_) => true,
         }
     }
@@ -291,6 +303,11 @@ impl<'a> NetEffect<'a> {
                 if several && !put_by.counts(*stream, write) {
                     continue;
                 }
+                // A transaction of several servers may move a row: its delete is still to come then.
+                let write = &match write.op {
+                    StoredOp::Insert(row) if several => StoredWrite { op: StoredOp::Put(row), ..*write },
+                    _ => *write,
+                };
                 if !acting.is_empty() && acting.contains(&write.table) {
                     net.add_single(first, *stream, write, shapes)?;
                 } else {
@@ -525,6 +542,26 @@ mod tests {
         ];
         assert_eq!(net(true, writes), ["(1) put 1 a b", "(2) delete"]);
         assert_eq!(net(false, writes), ["(1) delete", "(2) delete"]);
+    }
+
+    #[test]
+    fn an_insert_expects_its_key_to_be_free() {
+        let (keys, row) = (["1", "2", "3"].map(key), row_of(&["1", "a", "b"]));
+        let (put, insert, delete) = (StoredOp::Put(Raw(&row)), StoredOp::Insert(Raw(&row)), StoredOp::Delete);
+        let expected = |several: bool, ops: &[(usize, StoredOp<'_>)]| {
+            let writes = ops.iter().map(|&(key, op)| StoredWrite { table: TABLE, key: Raw(&keys[key]), op }).collect();
+            let staged = [StagedWrites { decision: 0, stream: SourceTabletId(1), writes }];
+            let net =
+                NetEffect::of(&staged, &shapes(), (|_| several, &BTreeSet::new()), &mut PutBy::default()).unwrap();
+            let table = Changes::of(&net, &shapes(), None).unwrap().tables.remove(0);
+            let inserted = table.deletes.iter().chain(&table.puts).flat_map(|rows| rows.inserted.clone());
+            (inserted.collect::<Vec<_>>(), table.overlap.is_some())
+        };
+        assert_eq!(expected(false, &[(2, insert), (0, put), (1, insert), (2, put)]), (vec![false, true, true], false));
+        assert_eq!(expected(false, &[(0, insert), (0, delete)]), (vec![true], false));
+        assert_eq!(expected(false, &[(0, delete), (0, insert)]), (vec![false], false));
+        assert_eq!(expected(false, &[(0, put), (0, insert)]), (vec![false], true));
+        assert_eq!(expected(true, &[(0, insert), (1, put), (1, insert)]), (vec![false, false], false));
     }
 
     #[test]

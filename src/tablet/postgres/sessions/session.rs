@@ -30,6 +30,8 @@ pub struct ReplicaSession {
     pub(crate) trials: HashMap<(TableId, WriteMethod), Trial>,
     /// `untorn.writers`, once it was read; forgotten when a transaction is rolled back.
     writers: Option<BTreeSet<(TableId, SourceTabletId)>>,
+    /// `untorn.key_overlaps` has not changed since it was read.
+    pub(crate) are_overlaps_known: bool,
     /// Its transaction is written early: what it wrote stands before it is said how far that moves the server.
     pub(crate) is_early: bool,
     /// How many savepoints that one has had.
@@ -84,6 +86,7 @@ impl ReplicaSession {
             statements: HashMap::new(),
             trials: HashMap::new(),
             writers: None,
+            are_overlaps_known: false,
             is_early: false,
             savepoints: 0,
             relations: BTreeSet::new(),
@@ -214,9 +217,10 @@ impl ReplicaSession {
         self.sql.text("ROLLBACK").await.map(|_| ())
     }
 
-    /// Another session may have changed `untorn.writers`.
+    /// Another session may have changed `untorn.writers` or `untorn.key_overlaps`.
     pub fn forget_known_tables(&mut self) {
         self.writers = None;
+        self.are_overlaps_known = false;
         self.relations.clear();
     }
 
@@ -272,6 +276,8 @@ impl ReplicaSession {
         self.execute("DELETE FROM untorn.writers WHERE table_id = $1", &[&i64::from(table.0)]).await?;
         self.execute("DELETE FROM untorn.sharded WHERE table_id = $1", &[&i64::from(table.0)]).await?;
         self.execute("DELETE FROM untorn.unlogged WHERE table_id = $1", &[&i64::from(table.0)]).await?;
+        self.execute("DELETE FROM untorn.key_overlaps WHERE table_id = $1", &[&i64::from(table.0)]).await?;
+        self.are_overlaps_known = false;
         self.writers.iter_mut().for_each(|writers| writers.retain(|(of, _)| *of != table));
         Ok(())
     }

@@ -51,6 +51,11 @@ CREATE TABLE IF NOT EXISTS untorn.column_types (
     name text PRIMARY KEY,
     types text NOT NULL
 );
+CREATE TABLE IF NOT EXISTS untorn.key_overlaps (
+    table_id bigint PRIMARY KEY,
+    name text NOT NULL,
+    key text NOT NULL
+);
 CREATE UNLOGGED TABLE IF NOT EXISTS untorn.unlogged (
     table_id bigint PRIMARY KEY
 );
@@ -157,6 +162,7 @@ async fn create_tables(sql: &mut Sql) -> Result<(), Failure> {
                          OR pg_catalog.to_regclass('untorn.sharded') IS NULL
                          OR pg_catalog.to_regclass('untorn.relations') IS NULL
                          OR pg_catalog.to_regclass('untorn.column_types') IS NULL
+                         OR pg_catalog.to_regclass('untorn.key_overlaps') IS NULL
                          OR pg_catalog.to_regclass('untorn.unlogged') IS NULL
                          OR pg_catalog.to_regclass('untorn.skipped') IS NULL";
     if sql.text(no_tables).await?.as_deref() == Some("t") {
@@ -223,7 +229,7 @@ SET LOCAL session_replication_role = replica;
 DO $$ DECLARE t text; BEGIN FOR t IN SELECT CASE relkind WHEN 'r' THEN 'ONLY ' ELSE '' END || oid::regclass FROM pg_class \
 WHERE oid IN (SELECT to_regclass(name) FROM untorn.relations) LOOP EXECUTE 'DELETE FROM ' || t; END LOOP; END $$;
 DELETE FROM untorn.progress; DELETE FROM untorn.writers; DELETE FROM untorn.relations;
-DELETE FROM untorn.sharded; DELETE FROM untorn.unlogged; DELETE FROM untorn.skipped;
+DELETE FROM untorn.sharded; DELETE FROM untorn.unlogged; DELETE FROM untorn.skipped; DELETE FROM untorn.key_overlaps;
 COMMIT;";
 
 /// The SQL that ends what any untorn left prepared in this database. Until then that keeps its locks, and nobody can empty the

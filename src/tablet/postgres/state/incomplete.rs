@@ -7,6 +7,7 @@ use crate::tablet::TabletError;
 use crate::tablet::engine::Engine;
 use crate::tablet::postgres::sessions::all_servers::Sessions;
 use crate::tablet::postgres::tables::unlogged::EmptiedTables;
+use crate::tablet::schema::TableProblems;
 use crate::tablet::store::Store;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,6 +22,8 @@ pub(crate) struct IncompleteTables {
     emptied: watch::Sender<EmptiedTables>,
     /// Tables that lack rows which the source changed, until their copy is shown.
     lacking_rows: Mutex<BTreeSet<TableId>>,
+    /// Tables in which two source servers had the same key, as of the last group.
+    overlaps: Mutex<Arc<TableProblems>>,
 }
 
 impl IncompleteTables {
@@ -60,6 +63,18 @@ impl IncompleteTables {
         let known = lacking_rows.len();
         lacking_rows.retain(|table| !shown.iter().any(|part| part.brings(*table)));
         lacking_rows.len() < known
+    }
+
+    pub(crate) fn overlaps(&self) -> Arc<TableProblems> {
+        Arc::clone(&self.overlaps.lock())
+    }
+
+    /// Must run before a group counts as applied, so that the status is never ahead of it.
+    pub(crate) async fn find_overlaps(&self, session: &mut Sessions) -> Result<(), Failure> {
+        if let Some(overlaps) = session.changed_overlaps().await? {
+            *self.overlaps.lock() = Arc::new(overlaps);
+        }
+        Ok(())
     }
 
     /// The tables that a crash has emptied, and that wait for their rows.

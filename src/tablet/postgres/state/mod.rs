@@ -211,6 +211,8 @@ impl<S: Store> PostgresTablet<S> {
             let asked = self.incomplete.find_emptied(&self.staging, &mut session).await?;
             asked.map_err(|failure| tablet_error(&failure, session.label(), session.role()))?;
         }
+        let asked = self.incomplete.find_overlaps(&mut session).await;
+        asked.map_err(|failure| tablet_error(&failure, session.label(), session.role()))?;
         Ok(session)
     }
 

@@ -73,8 +73,18 @@ impl ReplicaSession {
 
     /// The moved rows are complete.
     async fn change_table(&mut self, table: TableChanges, puts: PutMode) -> Result<(), StatementError> {
-        let TableChanges { shape, streams, truncated, moved, deletes, removes, puts: mut rows, mut patches, .. } =
-            table;
+        let TableChanges {
+            shape,
+            streams,
+            truncated,
+            overlap,
+            moved,
+            deletes,
+            removes,
+            puts: mut rows,
+            mut patches,
+            ..
+        } = table;
         let table = shape.schema.table;
         // Where nothing else is unique nothing can be in the way, and columns that only the server has keep what they hold.
         let puts = if shape.other_unique { puts } else { PutMode::Merge };
@@ -98,6 +108,9 @@ impl ReplicaSession {
             // refuses one of a table that another's foreign key names.
             self.run(&format!("DELETE FROM {}", shape.rows), &[]).await?;
         }
+        if let Some(key) = &overlap {
+            self.note_overlap(&shape, key).await?;
+        }
         if puts == PutMode::Replace {
             let mut whole = Vec::with_capacity(patches.len());
             for patch in patches.drain(..) {
@@ -105,10 +118,12 @@ impl ReplicaSession {
             }
             rows.extend(whole);
             for rows in rows.iter().filter(|rows| !rows.shape.key.is_empty()) {
+                self.check_inserted_keys(rows).await?;
                 self.run(&delete(rows), &parameters(rows, rows.shape.key.iter().copied())).await?;
             }
         }
         if let Some(deletes) = &deletes {
+            self.check_inserted_keys(deletes).await?;
             let statement = delete(deletes);
             let found = self.run(&statement, &parameters(deletes, deletes.places())).await?;
             if is_shared && found < deletes.count {
@@ -121,8 +136,15 @@ impl ReplicaSession {
         for rows in &rows {
             let merge = puts == PutMode::Merge && !rows.shape.key.is_empty();
             // Citus sends all rows of an UPDATE to every shard, and those of an upsert by COPY to their own.
-            if puts == PutMode::Merge && !shape.at_citus && (self.copied(rows).await? || self.updated(rows).await?) {
-                continue;
+            if puts == PutMode::Merge && !shape.at_citus {
+                // A COPY that succeeds has proved that no key was there.
+                if self.copied(rows).await? {
+                    continue;
+                }
+                self.check_inserted_keys(rows).await?;
+                if self.updated(rows).await? {
+                    continue;
+                }
             }
             let statement = insert(rows, merge);
             let found = self.run(&statement, &parameters(rows, rows.places())).await?;
@@ -243,7 +265,7 @@ impl ReplicaSession {
 }
 
 /// A transaction that is written early is to hold every key that it writes locked, where other streams write to the table, too.
-fn not_locked(statement: String) -> StatementError {
+pub(super) fn not_locked(statement: String) -> StatementError {
     let message = "a key that is written early cannot be locked";
     StatementError { failure: Failure::new(NO_ROW, message), statement }
 }

@@ -99,7 +99,12 @@ impl ReplicaSession {
             self.keep_same(change).await?;
         }
         let keyed = changes.iter().flat_map(|change| &change.puts).filter(|rows| !rows.shape.key.is_empty());
-        let mut is_there = self.are_there(&keyed.collect::<Vec<_>>()).await?.into_iter();
+        let keyed: Vec<_> = keyed.collect();
+        let is_there = self.are_there(&keyed).await?;
+        for (rows, _) in keyed.iter().zip(&is_there).filter(|(rows, is_there)| **is_there && rows.inserted == [true]) {
+            self.check_inserted_keys(rows).await?;
+        }
+        let mut is_there = is_there.into_iter();
         let mut all = Vec::with_capacity(changes.len());
         for TableChanges { deletes, puts: rows, patches, .. } in &changes {
             let one = |act, rows| RowStatement { act, rows, is_patch: false };

@@ -7,8 +7,8 @@
 //! found by the others, and has nothing in those that were added, or the same.
 
 use super::sql::{Unnested, parameters, unnested};
-use crate::postgres::{Failure, literal};
-use crate::tablet::postgres::error::{NO_ROW, StatementError};
+use crate::postgres::Failure;
+use crate::tablet::postgres::error::{DISTRIBUTED_WITHOUT_KEY, NO_ROW, StatementError};
 use crate::tablet::postgres::rows::array::Array;
 use crate::tablet::postgres::rows::changes::ColumnarRows;
 use crate::tablet::postgres::sessions::citus;
@@ -61,12 +61,9 @@ impl ReplicaSession {
         if !rows.shape.at_citus || !citus::is_distributed(&mut self.sql, table).await? {
             return Ok(());
         }
-        let message = format!(
-            "Citus cannot update or delete one of the equal rows of {table}, which has no primary key; run there:\n\
-             SELECT undistribute_table({});",
-            literal(table)
-        );
-        Err(Failure::new("0A000", message))
+        let message =
+            format!("Citus cannot update or delete one of the equal rows of {table}, which has no primary key");
+        Err(Failure::new(DISTRIBUTED_WITHOUT_KEY, message))
     }
 
     /// Removes by these columns; answers of each row whether none was found for it.

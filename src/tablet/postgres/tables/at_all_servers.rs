@@ -8,6 +8,7 @@ use crate::tablet::TabletError;
 use crate::tablet::postgres::error::ReplicaError;
 use crate::tablet::postgres::servers::sharding::Sharding;
 use crate::tablet::postgres::sessions::all_servers::Sessions;
+use crate::tablet::postgres::tables::names::alter_type;
 
 impl Sessions {
     /// A table's shape, alike at all servers that have rows of it; makes what is missing there, where that is wanted. Version 0
@@ -84,7 +85,7 @@ impl Sessions {
                     "column {name} of table {table} is of type {here}, and of type {there} at {other}: a sharded table has the \
                      same types at each server"
                 );
-                let sql = format!("ALTER TABLE {table} ALTER COLUMN {name} TYPE {there} USING {name}::text::{there};");
+                let sql = alter_type(&table, &name, &there);
                 return Err(ShapeError::Lacks(label.problem(Kind::ColumnType, message).with_sql(sql)));
             }
             shape.other_unique |= found.other_unique;

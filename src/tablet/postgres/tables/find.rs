@@ -2,7 +2,7 @@
 
 use super::catalogue::{CatalogColumn, CatalogTable, catalogued};
 use super::create;
-use super::names::{quoted, rows_of, type_in_sql};
+use super::names::{alter_type, quoted, rows_of, type_in_sql};
 use super::partitions;
 use super::renamed::name_now;
 use super::shape::TableShape;
@@ -252,7 +252,7 @@ fn check_key_column(column: &Column, quoted: &str, table: &CatalogTable) -> Resu
             "table {quoted} has {held} in its key column {name} and the source has {}, whose values it may not keep apart",
             column.type_name
         );
-        let sql = format!("ALTER TABLE {quoted} ALTER COLUMN {name} TYPE {wanted} USING {name}::text::{wanted};");
+        let sql = alter_type(&quoted, &name, &wanted);
         return Err(lacks(Kind::ColumnType, message, sql));
     }
     Ok(())

@@ -25,3 +25,8 @@ pub(crate) fn rows_of(quoted: &str, partitioned: bool) -> String {
 pub(crate) fn type_in_sql(name: &str) -> String {
     quote(name)
 }
+
+/// The statement that gives a column another type, by way of its text. All three are as SQL takes them.
+pub(crate) fn alter_type(table: &str, column: &str, to: &str) -> String {
+    format!("ALTER TABLE {table} ALTER COLUMN {column} TYPE {to} USING {column}::text::{to};")
+}

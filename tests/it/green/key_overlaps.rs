@@ -1,0 +1,70 @@
+//! Two source servers have the same key, of which a PostgreSQL replica holds one row.
+
+use super::setup::{Replica, Setup};
+use super::site::Site;
+
+/// The first server has the keys 1 to 1,000, and the second has 5,000.
+async fn site(at_replica: &str) -> Site {
+    let mut site = Site::new(Setup { sources: 2, ..Setup::new(Replica::Postgres) }).await;
+    site.everywhere("CREATE TABLE customers (id int PRIMARY KEY, name text)").await;
+    site.at_replica(at_replica).await;
+    site.at_source("INSERT INTO customers SELECT id, 'a' FROM generate_series(1, 1000) id").await;
+    site.sources[1].execute("INSERT INTO customers VALUES (5000, 'b')").await;
+    site.at_sources("CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    site.start();
+    site.green("the first copy").await;
+    site
+}
+
+/// The second server writes, and then the first one deletes these rows.
+async fn overlap(site: &mut Site, at_second: &str, deleted: &str) {
+    site.sources[1].execute(at_second).await;
+    site.assert_wait_fails();
+    site.at_source(&format!("DELETE FROM customers WHERE {deleted}")).await;
+    site.fix("key-overlap", "public.customers").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rows_move_by_insert_and_then_delete() {
+    let mut site = site("SELECT").await;
+    overlap(&mut site, "INSERT INTO customers VALUES (1, 'b')", "id = 1").await;
+    // Enough for COPY, beside updates, and with only one key that is taken.
+    let many = "UPDATE customers SET name = 'c'; INSERT INTO customers SELECT generate_series(1000, 1500)";
+    overlap(&mut site, many, "id = 1000").await;
+    // A move that is given up.
+    overlap(&mut site, "INSERT INTO customers VALUES (2, 'b'); DELETE FROM customers WHERE id = 2", "false").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_row_moves_in_a_table_with_a_trigger() {
+    let trigger = "CREATE FUNCTION nothing() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
+        CREATE TRIGGER nothing AFTER INSERT ON customers FOR EACH ROW EXECUTE FUNCTION nothing();
+        ALTER TABLE customers ENABLE ALWAYS TRIGGER nothing";
+    overlap(&mut site(trigger).await, "INSERT INTO customers VALUES (1, 'b')", "id = 1").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_overlap_is_still_known_after_a_restart() {
+    let mut site = site("SELECT").await;
+    site.sources[1].execute("INSERT INTO customers VALUES (1, 'b')").await;
+    site.trouble("key-overlap", Some("public.customers")).await;
+    site.stop();
+    site.at_source("DELETE FROM customers WHERE id = 1").await;
+    site.start();
+    site.assert_wait_fails();
+    site.fix("key-overlap", "public.customers").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn moves_that_lose_nothing_are_no_alarm() {
+    let site = site("SELECT").await;
+    site.at_source("DELETE FROM customers WHERE id = 1").await;
+    site.green("the row has left").await;
+    site.sources[1].execute("INSERT INTO customers VALUES (1, 'b')").await;
+    site.green("the row has arrived").await;
+
+    site.at_source("BEGIN; INSERT INTO customers VALUES (1, 'a'); PREPARE TRANSACTION 'back'").await;
+    site.sources[1].execute("BEGIN; DELETE FROM customers WHERE id = 1; PREPARE TRANSACTION 'back'").await;
+    site.at_sources("COMMIT PREPARED 'back'").await;
+    site.green("a move in one transaction").await;
+}
