@@ -151,7 +151,8 @@ impl Inspected {
         let checks = self.inspector.table_checks();
         let (check, needs_no_check) = (checks.streams.get(&view.name), !self.inspector.checks_tables(&view.name));
         let checked = check.map(|check| check.as_of.seconds_behind(seen.now));
-        let has_check_expired = checked.is_some_and(|age| age > TABLE_CHECK_EXPIRES.as_secs_f64());
+        let valid_for = self.inspector.altered_ago(&view.name).unwrap_or(TABLE_CHECK_EXPIRES).min(TABLE_CHECK_EXPIRES);
+        let has_check_expired = checked.is_some_and(|age| age > valid_for.as_secs_f64());
         // A stream that does not run says why itself.
         if state == StreamCondition::Running && (has_check_expired || check.is_none()) && !needs_no_check {
             problems.extend(progress.publication_error.clone().or_else(|| checks.error.clone()));

@@ -89,9 +89,10 @@ impl SessionError {
     pub(super) fn of_tablet(name: &str, here: bool, error: &TabletError) -> Self {
         let cause = error.problem(name);
         match error {
-            TabletError::Refused(_) | TabletError::RefusedWrite(_) | TabletError::WrittenTwice { .. } => {
-                Self::Stop(cause)
-            }
+            TabletError::Refused(_)
+            | TabletError::RefusedWrite(_)
+            | TabletError::RefusedCopies(_)
+            | TabletError::WrittenTwice { .. } => Self::Stop(cause),
             TabletError::LacksRow { table, .. } => Self::LacksRow(*table, cause),
             TabletError::Poisoned(_) if here => Self::Ended(ExitReason::Failed(cause.to_string())),
             _ => Self::Retry(cause),

@@ -140,6 +140,12 @@ impl Inspector {
         self.streams.named(name).is_some_and(|context| context.source.tables().is_some())
     }
 
+    /// See [`crate::source::tables::SourceTables::altered_ago`].
+    #[must_use]
+    pub fn altered_ago(&self, name: &str) -> Option<Duration> {
+        self.streams.named(name)?.source.tables()?.altered_ago()
+    }
+
     /// Whether readers of every replica tablet see the log up to here.
     #[must_use]
     pub fn shows(&self, position: LogPosition) -> bool {

@@ -246,28 +246,28 @@ impl TableChecker {
         };
         let mut found: BTreeMap<_, BTreeMap<_, _>> =
             self.defined.keys().map(|name| (name.clone(), BTreeMap::new())).collect();
-        let mut rounded = BTreeSet::new();
+        let mut to_copy = BTreeMap::new();
         for ((table, stream), verdict) in expected.iter().zip(streams).zip(verdicts) {
             let name = table.definition.name.clone();
             let check = match verdict {
                 Verdict::Same => TableCheck::Same,
                 Verdict::Different(problem) => TableCheck::Different(problem),
                 Verdict::Unknown => continue,
-                Verdict::WasRounding => {
-                    rounded.insert(name);
+                Verdict::NeedsCopy(cause) => {
+                    to_copy.insert(name, cause);
                     continue;
                 }
             };
             found.entry(stream.clone()).or_default().insert(name, check);
         }
-        for table in &rounded {
-            warn!(table, "a column that may have rounded values has another type now: the table is copied again");
+        for (table, cause) in &to_copy {
+            warn!(table, "{cause}: the table is copied again");
             let asked =
                 self.view.leader.ask(|reply| LeaderCommand::Recopy { stream: None, table: Some(table.clone()), reply });
             asked.await.map_err(|error| error.to_string())?.ok();
         }
-        if let Some(replica) = self.replica().filter(|_| is_current || !rounded.is_empty()) {
-            replica.remember_types().await?;
+        if let Some(replica) = self.replica().filter(|_| is_current || !to_copy.is_empty()) {
+            replica.remember_layouts().await?;
         }
         Ok(found)
     }

@@ -6,6 +6,7 @@ use crate::problem::Problem;
 use async_trait::async_trait;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Why a table that was replicated is not published now.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -24,6 +25,9 @@ pub trait SourceTables: Send + Sync {
 
     /// The last answer of [`Self::definitions`] or [`super::Source::publication`], without asking the server.
     fn last_definitions(&self) -> Option<Arc<[TableDefinition]>>;
+
+    /// How long ago the stream last brought a table with other columns than those definitions have.
+    fn altered_ago(&self) -> Option<Duration>;
 
     /// What has become of these tables, which have left the publication.
     async fn absences(&self, names: &[String]) -> Result<BTreeMap<String, Absence>, SourceError>;

@@ -203,6 +203,9 @@ pub enum TabletError {
     /// goes through once the cause is mended, or the transaction is skipped because somebody said so.
     #[error("{0}")]
     RefusedWrite(Box<RefusedWrite>),
+    /// Determinate: the first copies are refused where they are to go, whichever decisions come with them.
+    #[error("the tablet refuses: {0}")]
+    RefusedCopies(Problem),
     /// Determinate: a write needs a row that is not here, as those are not that came with a partition or by a wider filter, which
     /// no source sends. A copy of the table has it, whose rows may then be waited for ([`ApplyBatch::awaited`]).
     #[error(
@@ -272,6 +275,7 @@ impl TabletError {
     pub fn problem(&self, tablet: &str) -> Problem {
         let tablet = Server::tablet(tablet);
         match self {
+            Self::RefusedCopies(problem) => problem.clone(),
             Self::RefusedWrite(write) => write.problem.clone(),
             Self::Refused(problem) if problem.server.is_some() => problem.clone(),
             Self::Indeterminate(problem) if problem.server.is_some() => {

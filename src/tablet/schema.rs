@@ -25,8 +25,8 @@ pub enum Verdict {
     Same,
     /// It cannot be told before the table is copied.
     Unknown,
-    /// It is the same now, but had a column that may have rounded values.
-    WasRounding,
+    /// It was altered at the replica, and its rows may be wrong for this reason.
+    NeedsCopy(&'static str),
     Different(Problem),
 }
 
@@ -38,8 +38,8 @@ pub trait ReplicaSchema: Send + Sync {
     /// One verdict for each table, by the catalog of the last [`Self::refresh`]. Adds missing columns where that is wanted.
     async fn compare(&self, tables: &[ExpectedTable<'_>]) -> Result<Vec<Verdict>, Problem>;
 
-    /// Stores the column types that were compared. Call it once every [`Verdict::WasRounding`] has been acted on.
-    async fn remember_types(&self) -> Result<(), Problem>;
+    /// Stores the layouts that were compared. Call it once every [`Verdict::NeedsCopy`] has been acted on.
+    async fn remember_layouts(&self) -> Result<(), Problem>;
 
     /// The problem of a table that no source has any more, if the replica still has it.
     async fn leftover(&self, table: &str) -> Result<Option<Problem>, Problem>;

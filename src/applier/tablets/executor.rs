@@ -179,7 +179,7 @@ impl Executor {
             {
                 self.search_through = through;
             }
-            Err(error @ TabletError::Refused(_)) => {
+            Err(error @ (TabletError::Refused(_) | TabletError::RefusedCopies(_))) => {
                 return Err(self.refuse(through, None, error.problem(&self.tablet.name)).await);
             }
             Err(TabletError::LacksRow { stream, table, key }) => {

@@ -365,6 +365,7 @@ impl Source for PostgresSource {
             publication: publication.clone(),
             gids: gids.clone(),
             gid_watch: self.options.gid_watch.clone(),
+            columns: self.look.columns.clone(),
             sql: Some(sql),
             assembler: TransactionAssembler::new(self.target.name(), gids.clone(), number, &resume),
             state: DecodeState::new(in_binary.then(|| self.too_long.clone()), charset),
@@ -491,6 +492,10 @@ impl SourceTables for PostgresSource {
 
     fn last_definitions(&self) -> Option<Arc<[TableDefinition]>> {
         self.definitions.lock().clone()
+    }
+
+    fn altered_ago(&self) -> Option<Duration> {
+        self.look.columns.altered_ago()
     }
 
     async fn absences(&self, names: &[String]) -> Result<BTreeMap<String, Absence>, SourceError> {

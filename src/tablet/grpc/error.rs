@@ -18,6 +18,7 @@ pub fn to_status(error: TabletError) -> Status {
         TabletError::Fenced { .. } => Code::Aborted,
         TabletError::Refused(_)
         | TabletError::RefusedWrite(_)
+        | TabletError::RefusedCopies(_)
         | TabletError::LacksRow { .. }
         | TabletError::WrittenTwice { .. } => Code::InvalidArgument,
         TabletError::TooOld { .. } => Code::OutOfRange,
@@ -34,7 +35,7 @@ pub fn to_status(error: TabletError) -> Status {
         }
         TabletError::Fenced { held } => Error::Fenced(held.0),
         TabletError::ChunksLost(why) => Error::ChunksLost(why),
-        TabletError::Refused(why) => Error::Refused(why.to_string()),
+        TabletError::Refused(why) | TabletError::RefusedCopies(why) => Error::Refused(why.to_string()),
         TabletError::RefusedWrite(write) => Error::Refused(write.to_string()),
         TabletError::LacksRow { stream, table, key } => {
             Error::LacksRow(pb::LacksRow { stream: stream.0, table: table.0, key })

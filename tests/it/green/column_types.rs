@@ -1,7 +1,8 @@
 //! A column of a PostgreSQL replica would round what the source sends.
 
 use super::setup::{Replica, Setup};
-use super::site::Site;
+use super::site::{Site, until_true};
+use super::status::is_green;
 
 const DOMAINS: &str = "CREATE DOMAIN coarse AS numeric(8, 2); CREATE DOMAIN fine AS numeric(12, 4)";
 
@@ -38,6 +39,17 @@ async fn columns_are_widened_at_the_source() {
     site.green("equal types").await;
     site.at_source(&widen_and_write()).await;
     site.fix_all("column-type").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_status_is_not_green_once_a_rounded_value_is_visible() {
+    let mut site = narrow_site().await;
+    site.start();
+    // It returns just after a check, so the next one is two seconds away.
+    site.green("equal types").await;
+    site.at_source("ALTER TABLE scales ALTER value TYPE numeric(12, 4); INSERT INTO scales VALUES (2, 0.0037)").await;
+    until_true(site.replica(), "SELECT count(*) = 2 FROM scales").await;
+    assert!(!is_green(&site.daemon.status().expect("a status")));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -80,3 +80,36 @@ async fn a_table_is_created_again_with_another_key() {
     execute(&reader, "COMMIT").await;
     site.green("the replica was busy with older changes").await;
 }
+
+/// untorn has followed each of these at the source when it is run at the replica, where it then spoils rows that were right.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_migration_is_run_at_the_replica_afterwards() {
+    let mut site = Site::new(Setup::new(Replica::Postgres)).await;
+    site.everywhere(
+        "CREATE TABLE blue (id int PRIMARY KEY, a int, b int); CREATE TABLE green (LIKE blue INCLUDING ALL)",
+    )
+    .await;
+    site.at_source("INSERT INTO blue VALUES (1, 2, 3); INSERT INTO green VALUES (4, 5, 6)").await;
+    site.at_source("CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    site.start();
+    site.green("the first copy").await;
+    for migration in [
+        "ALTER TABLE blue RENAME TO t; ALTER TABLE green RENAME TO blue; ALTER TABLE t RENAME TO green",
+        "ALTER TABLE blue RENAME a TO t; ALTER TABLE blue RENAME b TO a; ALTER TABLE blue RENAME t TO b",
+        "ALTER TABLE green ALTER a TYPE int USING a * 100",
+        "ALTER TABLE green DROP b, ADD b int; UPDATE green SET b = pg_backend_pid()",
+    ] {
+        site.at_source(migration).await;
+        site.green(&format!("at the source: {migration}")).await;
+        site.at_replica(migration).await;
+        site.green(&format!("at the replica: {migration}")).await;
+    }
+
+    let written_by = "SELECT xmin::text FROM blue";
+    let before = site.replica().execute(written_by).await;
+    for harmless in ["VACUUM FULL blue", "ALTER TABLE blue ALTER a SET NOT NULL, ADD own int"] {
+        site.at_replica(harmless).await;
+        site.green(harmless).await;
+    }
+    assert_eq!(site.replica().execute(written_by).await, before, "the table was copied again");
+}

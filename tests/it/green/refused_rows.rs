@@ -1,9 +1,11 @@
 //! A PostgreSQL replica refuses a row or a TRUNCATE.
 
 use super::setup::{Replica, Setup};
-use super::site::Site;
+use super::site::{Site, until_true};
 use super::status::states_of;
+use crate::support::postgres::execute;
 use serde_json::Value;
+use std::time::Duration;
 
 /// Whoever runs a failed statement in place of a remedy changes rows behind untorn's back.
 fn assert_writes_no_rows(trouble: &Value) {
@@ -132,4 +134,30 @@ async fn a_skipped_transaction_leaves_its_tables_incomplete() {
     site.fix_all("transaction-skipped").await;
     site.restart();
     site.green("the trouble does not come back").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_copy_is_refused_while_commits_keep_coming() {
+    let mut site = Site::new(Setup::new(Replica::Postgres)).await;
+    site.everywhere("CREATE TABLE stock (id int PRIMARY KEY); CREATE TABLE ticks (at timestamptz)").await;
+    // More commits arrive during every attempt.
+    site.at_replica("ALTER TABLE stock ADD CHECK (pg_sleep(0.5) IS NULL)").await;
+    site.at_source("INSERT INTO stock VALUES (1); CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    let session = site.sources[0].connect().await;
+    let load = async move {
+        loop {
+            execute(&session, "INSERT INTO ticks VALUES (now())").await;
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    site.start();
+    let load = tokio::spawn(load);
+    let trouble = refused(&site, "public.stock").await;
+    load.abort();
+    load.await.unwrap_err();
+    site.follow(&trouble).await;
+    // The last INSERT may still be running.
+    until_true(&site.sources[0], "SELECT count(*) = 0 FROM pg_stat_activity WHERE query LIKE 'INSERT INTO ticks%'")
+        .await;
+    site.green("without the constraint").await;
 }

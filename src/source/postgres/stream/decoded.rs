@@ -16,6 +16,7 @@ use crate::source::postgres::decoding::gid::GidPattern;
 use crate::source::postgres::decoding::gid_watch::GidWatch;
 use crate::source::postgres::decoding::long_values::TextConverter;
 use crate::source::postgres::decoding::transaction::UntoldChange;
+use crate::source::postgres::tables::column_watch::ColumnWatch;
 use crate::source::postgres::tables::relation::Relation;
 use crate::source::postgres::tables::rules::TableRules;
 use crate::source::{Catalog, SourceError, Stream, StreamEvent};
@@ -42,6 +43,7 @@ pub struct PostgresStream {
     pub gids: GidPattern,
     /// Where gids are looked at that nothing joins.
     pub gid_watch: GidWatch,
+    pub columns: ColumnWatch,
     pub citus: CitusStream,
     /// A session to ask for the columns of tables.
     pub sql: Option<Sql>,
@@ -225,6 +227,7 @@ impl PostgresStream {
             self.state.relation = None;
             return Ok(());
         }
+        self.columns.note_streamed(&relation);
         let server = target.label();
         let session = match sql {
             Some(session) => session,

@@ -2,6 +2,7 @@
 //! at again and again by `publication_watch`), what tells their rows apart (`row_identity`), who may read them
 //! (`rights`), which are shards of Citus (`shards`), and copies of them (`copy`).
 
+pub mod column_watch;
 pub mod copy;
 pub mod definitions;
 pub mod publication_watch;

@@ -2,6 +2,7 @@
 //! thousands of tables a quarter of a second. So a query that takes a tenth of that asks first whether the catalog has
 //! changed, and not even that is run if the server has written no WAL since.
 
+use super::column_watch::ColumnWatch;
 use super::relation::{self, PublishedRelation};
 use super::rules::TableRules;
 use super::{definitions, shards, type_parts};
@@ -33,7 +34,10 @@ pub enum Unusable {
 
 /// The last answer, while the catalog stays the same.
 #[derive(Default)]
-pub struct PublicationWatch(Mutex<Option<LastAnswer>>);
+pub struct PublicationWatch {
+    last: Mutex<Option<LastAnswer>>,
+    pub columns: ColumnWatch,
+}
 
 struct LastAnswer {
     wal: Option<String>,
@@ -72,7 +76,7 @@ impl PublicationWatch {
         publication: &str,
         rules: &TableRules,
     ) -> Result<Result<Publication, Unusable>, Failure> {
-        let mut last = self.0.lock().await;
+        let mut last = self.last.lock().await;
         // Before the tables: a change that comes meanwhile is found by the next call.
         let wal = sql.text(WAL).await?;
         if let Some(found) = last.as_ref().filter(|found| found.wal == wal) {
@@ -105,6 +109,7 @@ impl PublicationWatch {
             }),
             Err(clash) => Err(Unusable::NameClash(clash)),
         };
+        self.columns.note_published(tables.iter().map(|table| &table.relation));
         *last = Some(LastAnswer { wal, catalog, names, open, answer: answer.clone() });
         Ok(answer)
     }

@@ -27,6 +27,8 @@ pub struct RelationColumn {
     pub name: String,
     /// The number of its type.
     pub type_id: u32,
+    /// The precision or length of its type; -1 where there is none.
+    pub modifier: i32,
     /// Whether it is part of what identifies a row.
     pub key: bool,
 }
@@ -70,6 +72,7 @@ impl Relation {
             filled: false,
             name: column.name.to_string(),
             type_id: column.type_id,
+            modifier: column.type_modifier,
             key: column.is_key(),
         };
         // The empty text stands for pg_catalog.
@@ -118,7 +121,7 @@ impl Relation {
                 "SELECT a.attname::text, a.atthasdef OR a.atthasmissing OR a.attnotnull, a.attnum,
                     a.atttypid, a.attgenerated <> '' OR EXISTS (
                         SELECT FROM pg_catalog.pg_publication_rel r JOIN pg_catalog.pg_publication p ON p.oid = r.prpubid
-                        WHERE r.prrelid = a.attrelid AND p.pubname = $2 AND r.prattrs IS NOT NULL)
+                        WHERE r.prrelid = a.attrelid AND p.pubname = $2 AND r.prattrs IS NOT NULL), a.atttypmod
                  FROM pg_catalog.pg_attribute a
                  WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped",
                 &[&self.id, &publication],
@@ -138,6 +141,7 @@ impl Relation {
             filled: row.get(1),
             name: row.get(0),
             type_id: row.get(3),
+            modifier: row.get(5),
             key: false,
         });
         self.later = later.collect();
@@ -299,7 +303,7 @@ const PUBLISHED: &str =
          WHERE p.pubname = $1)
      SELECT t.oid, t.nspname::text, t.relname::text, t.relreplident, t.relkind = 'p', t.reltuples::float8,
             t.rowfilter::text, a.attname::text, a.atttypid, a.attnum, a.atthasdef OR a.atthasmissing OR a.attnotnull, t.prattrs::text,
-            t.publication::text, t.since, t.altered::text, t.file
+            t.publication::text, t.since, t.altered::text, t.file, a.atttypmod
      FROM t LEFT JOIN pg_catalog.pg_attribute a ON a.attrelid = t.oid AND a.attname = ANY (t.attnames)
           -- Before 18 they are listed, and never sent.
           AND (a.attgenerated = '' OR pg_catalog.current_setting('server_version_num')::int >= 180000)
@@ -349,7 +353,14 @@ pub async fn published(sql: &mut Sql, publication: &str) -> Result<Vec<Published
         }
         if let (Some(table), Some(name)) = (tables.last_mut(), row.get::<_, Option<String>>(7)) {
             let (number, filled) = (row.get(9), row.get(10));
-            table.relation.columns.push(RelationColumn { number, filled, name, type_id: row.get(8), key: false });
+            table.relation.columns.push(RelationColumn {
+                number,
+                filled,
+                modifier: row.get(16),
+                name,
+                type_id: row.get(8),
+                key: false,
+            });
         }
     }
     if let Some(node) = CitusNode::ask(sql).await? {

@@ -35,7 +35,11 @@ impl<S: Store> PostgresTablet<S> {
         self.staging.carried_to_server(ReadPoint { position: to, time }).await?;
         if let Err(error) = self.first_cut((server.owner()?, server.progress), &mut session, to, &source_progress).await
         {
-            return Err(self.failed(server, session, &[].into(), error).await);
+            return Err(match self.failed(server, session, &[].into(), error).await {
+                // Under load a search for the refused entry would never end: none of them is the cause.
+                TabletError::Refused(problem) => TabletError::RefusedCopies(problem),
+                error => error,
+            });
         }
         server.session = Some(session);
         server.progress = ProgressRow { started: true, position: to };

@@ -9,6 +9,7 @@ use crate::tablet::postgres::sessions::take_over::RESET;
 use crate::tablet::postgres::state::PostgresTablet;
 use crate::tablet::postgres::tables::catalog_watch::{CatalogWatch, HeldTable};
 use crate::tablet::postgres::tables::find::{Lineage, MissingPolicy, ShapeError, find};
+use crate::tablet::postgres::tables::layout::Layout;
 use crate::tablet::postgres::tables::names::{alter_type, quoted};
 use crate::tablet::schema::{ExpectedTable, ReplicaSchema, TableProblems, Verdict};
 use crate::tablet::store::Store;
@@ -39,7 +40,7 @@ impl<S: Store> ReplicaSchema for PostgresTablet<S> {
             for &server in self.servers.sharding(&schema).iter().flat_map(|sharding| sharding.servers()) {
                 match self.compare_at(&mut catalogs[server], table, &schema).await? {
                     Verdict::Same => {}
-                    _ if verdict == Verdict::WasRounding => {}
+                    _ if matches!(verdict, Verdict::NeedsCopy(_)) => {}
                     other => verdict = other,
                 }
             }
@@ -48,9 +49,9 @@ impl<S: Store> ReplicaSchema for PostgresTablet<S> {
         Ok(verdicts)
     }
 
-    async fn remember_types(&self) -> Result<(), Problem> {
+    async fn remember_layouts(&self) -> Result<(), Problem> {
         for catalog in self.catalogs.lock().await.iter_mut() {
-            catalog.remember_types().await.map_err(|failure| catalog.problem(&failure))?;
+            catalog.remember_layouts().await.map_err(|failure| catalog.problem(&failure))?;
         }
         Ok(())
     }
@@ -101,14 +102,11 @@ impl<S: Store> PostgresTablet<S> {
         let held = catalog.tables.get(&definition.name);
         if let Some(held) = held {
             let before = catalog.remembered.get(&definition.name);
-            if before != Some(&held.columns) {
-                catalog.to_remember.insert(definition.name.clone(), held.columns.clone());
+            if before != Some(&held.layout) {
+                catalog.to_remember.insert(definition.name.clone(), held.layout.clone());
             }
-            let has_changed = |defined: &ColumnDefinition| {
-                held.columns.get(&defined.column.name) != before.and_then(|before| before.get(&defined.column.name))
-            };
-            if before.is_some_and(|before| rounding(definition, before).any(has_changed)) {
-                return Ok(Verdict::WasRounding);
+            if let Some(cause) = before.and_then(|before| cause_for_copy(definition, before, &held.layout)) {
+                return Ok(Verdict::NeedsCopy(cause));
             }
             let parent = definition.partition.as_ref().and_then(|partition| catalog.tables.get(&partition.parent));
             if let Some(problem) =
@@ -117,7 +115,9 @@ impl<S: Store> PostgresTablet<S> {
                 return Ok(Verdict::Different(problem));
             }
         }
-        if held.is_some_and(|held| definition.logged_columns().all(|column| held.columns.contains_key(&column.name))) {
+        if held
+            .is_some_and(|held| definition.logged_columns().all(|column| held.layout.types.contains_key(&column.name)))
+        {
             return Ok(Verdict::Same);
         }
         if !table.is_copied {
@@ -143,6 +143,17 @@ impl<S: Store> PostgresTablet<S> {
     }
 }
 
+/// Why the rows of a table cannot be trusted after it was altered here.
+fn cause_for_copy(table: &TableDefinition, before: &Layout, now: &Layout) -> Option<&'static str> {
+    let is_retyped =
+        |defined: &ColumnDefinition| now.types.get(&defined.column.name) != before.types.get(&defined.column.name);
+    if rounding(table, &before.types).any(is_retyped) {
+        return Some("a column that may have rounded values has another type now");
+    }
+    let is_replaced = table.logged_columns().any(|column| now.has_replaced(before, &column.name));
+    is_replaced.then_some("the replica's table, or a column of it, was replaced or rewritten")
+}
+
 /// The source's columns whose values may be rounded by these types.
 fn rounding<'a>(table: &'a TableDefinition, held: &'a ColumnTypes) -> impl Iterator<Item = &'a ColumnDefinition> {
     table
@@ -157,8 +168,8 @@ fn rounds(server: &Server, table: &TableDefinition, held: &HeldTable) -> Option<
     let altered =
         table.partition.as_ref().filter(|_| held.is_partition).map_or(&table.name, |partition| &partition.parent);
     let altered = quoted(altered);
-    for ColumnDefinition { column, exact, .. } in rounding(table, &held.columns) {
-        let (name, here, wanted) = (quote(&column.name), &held.columns.get(&column.name)?.sql, &exact.sql);
+    for ColumnDefinition { column, exact, .. } in rounding(table, &held.layout.types) {
+        let (name, here, wanted) = (quote(&column.name), &held.layout.types.get(&column.name)?.sql, &exact.sql);
         columns.push(format!("column {name} of table {altered} is {here} here and {wanted} at the source"));
         // A domain or composite type of the same name must be changed itself.
         if here != wanted {
@@ -177,8 +188,8 @@ fn detached(server: &Server, table: &TableDefinition, held: &HeldTable, parent: 
     let (name, whole) = (quoted(&table.name), quoted(&partition.parent));
     // A partition needs its parent's exact types and constraints, which a table that untorn has created lacks.
     let mut sql = Vec::new();
-    for (column, wanted) in &parent.columns {
-        let (here, column, wanted) = (held.columns.get(column), quote(column), &wanted.sql);
+    for (column, wanted) in &parent.layout.types {
+        let (here, column, wanted) = (held.layout.types.get(column), quote(column), &wanted.sql);
         match here {
             Some(here) if here.sql == *wanted => {}
             Some(_) => sql.push(alter_type(&name, &column, &wanted)),

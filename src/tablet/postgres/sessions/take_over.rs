@@ -47,9 +47,9 @@ CREATE TABLE IF NOT EXISTS untorn.relations (
     relation oid NOT NULL,
     made text NOT NULL
 );
-CREATE TABLE IF NOT EXISTS untorn.column_types (
+CREATE TABLE IF NOT EXISTS untorn.layouts (
     name text PRIMARY KEY,
-    types text NOT NULL
+    layout text NOT NULL
 );
 CREATE TABLE IF NOT EXISTS untorn.key_overlaps (
     table_id bigint PRIMARY KEY,
@@ -161,7 +161,7 @@ async fn create_tables(sql: &mut Sql) -> Result<(), Failure> {
                          OR pg_catalog.to_regclass('untorn.writers') IS NULL
                          OR pg_catalog.to_regclass('untorn.sharded') IS NULL
                          OR pg_catalog.to_regclass('untorn.relations') IS NULL
-                         OR pg_catalog.to_regclass('untorn.column_types') IS NULL
+                         OR pg_catalog.to_regclass('untorn.layouts') IS NULL
                          OR pg_catalog.to_regclass('untorn.key_overlaps') IS NULL
                          OR pg_catalog.to_regclass('untorn.unlogged') IS NULL
                          OR pg_catalog.to_regclass('untorn.skipped') IS NULL";
@@ -228,7 +228,7 @@ pub(crate) const RESET: &str = "BEGIN;
 SET LOCAL session_replication_role = replica;
 DO $$ DECLARE t text; BEGIN FOR t IN SELECT CASE relkind WHEN 'r' THEN 'ONLY ' ELSE '' END || oid::regclass FROM pg_class \
 WHERE oid IN (SELECT to_regclass(name) FROM untorn.relations) LOOP EXECUTE 'DELETE FROM ' || t; END LOOP; END $$;
-DELETE FROM untorn.progress; DELETE FROM untorn.writers; DELETE FROM untorn.relations;
+DELETE FROM untorn.progress; DELETE FROM untorn.writers; DELETE FROM untorn.relations; DELETE FROM untorn.layouts;
 DELETE FROM untorn.sharded; DELETE FROM untorn.unlogged; DELETE FROM untorn.skipped; DELETE FROM untorn.key_overlaps;
 COMMIT;";
 

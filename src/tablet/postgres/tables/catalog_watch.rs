@@ -1,7 +1,8 @@
 //! The tables of one replica server, read again whenever its catalog changes.
 
+use super::layout::{Attribute, Layout};
 use crate::postgres::catalog_version::{CATALOG, WAL};
-use crate::postgres::column_types::{self, ColumnTypes};
+use crate::postgres::column_types;
 use crate::postgres::{Failure, Sql, Target};
 use crate::problem::Problem;
 use crate::record::table_name;
@@ -14,12 +15,17 @@ const TABLES: &str = "
                  WHERE c.relkind = 'p' AND attrelid = c.oid AND attnum > 0 AND attnotnull AND NOT attisdropped
                  UNION ALL
                  SELECT pg_catalog.format('DROP CONSTRAINT IF EXISTS %1$I, ADD CONSTRAINT %1$I %2$s', conname, pg_catalog.pg_get_constraintdef(oid))
-                 FROM pg_catalog.pg_constraint WHERE c.relkind = 'p' AND conrelid = c.oid AND contype = 'c')
-    FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+                 FROM pg_catalog.pg_constraint WHERE c.relkind = 'p' AND conrelid = c.oid AND contype = 'c'),
+           coalesce((SELECT p.relfilenode FROM pg_catalog.pg_inherits JOIN pg_catalog.pg_class p ON p.oid = inhrelid
+                     WHERE c.relkind = 'p' AND inhparent = c.oid ORDER BY p.oid LIMIT 1), c.relfilenode),
+           coalesce(a.names, '{}'), coalesce(a.numbers, '{}'), coalesce(a.xmins, '{}')
+    FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace, LATERAL (
+        SELECT pg_catalog.array_agg(attname::text), pg_catalog.array_agg(attnum), pg_catalog.array_agg(xmin::text::int8)
+        FROM pg_catalog.pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped) a (names, numbers, xmins)
     WHERE c.oid >= 16384 AND c.relkind IN ('r', 'p') AND c.relpersistence <> 't'";
 
 pub(crate) struct HeldTable {
-    pub(crate) columns: ColumnTypes,
+    pub(crate) layout: Layout,
     pub(crate) is_partitioned: bool,
     pub(crate) is_partition: bool,
     /// What `ALTER TABLE` must do to a table before it can become a partition of this one.
@@ -34,10 +40,10 @@ pub(crate) struct CatalogWatch {
     version: Option<String>,
     /// By the names that the log gives tables.
     pub(crate) tables: BTreeMap<String, HeldTable>,
-    /// What `untorn.column_types` says that replicated tables had when they were last compared.
-    pub(crate) remembered: BTreeMap<String, ColumnTypes>,
-    /// Tables whose types differ from that.
-    pub(crate) to_remember: BTreeMap<String, ColumnTypes>,
+    /// What `untorn.layouts` says that replicated tables had when they were last compared.
+    pub(crate) remembered: BTreeMap<String, Layout>,
+    /// Tables whose layouts differ from that.
+    pub(crate) to_remember: BTreeMap<String, Layout>,
 }
 
 impl CatalogWatch {
@@ -75,31 +81,38 @@ impl CatalogWatch {
     async fn read(&mut self, sql: &mut Sql) -> Result<(), Failure> {
         let tables = sql.query(TABLES, &[]).await?;
         let oids: Vec<u32> = tables.iter().map(|row| row.get(0)).collect();
-        let mut columns = column_types::of_tables(sql, &oids).await?;
+        let mut types = column_types::of_tables(sql, &oids).await?;
         let held = tables.iter().map(|row| {
-            let columns = columns.remove(&row.get(0)).unwrap_or_default();
+            let (names, numbers, xmins): (Vec<String>, Vec<i16>, Vec<i64>) = (row.get(7), row.get(8), row.get(9));
+            let attributes = numbers.into_iter().zip(xmins).map(|(number, xmin)| Attribute { number, xmin });
+            let layout = Layout {
+                oid: row.get(0),
+                file: row.get(6),
+                types: types.remove(&row.get(0)).unwrap_or_default(),
+                columns: names.into_iter().zip(attributes).collect(),
+            };
             let table =
-                HeldTable { columns, is_partitioned: row.get(3), is_partition: row.get(4), inherited: row.get(5) };
+                HeldTable { layout, is_partitioned: row.get(3), is_partition: row.get(4), inherited: row.get(5) };
             (table_name(row.get(1), row.get(2)), table)
         });
         self.tables = held.collect();
-        let remembered = sql.query("SELECT name, types FROM untorn.column_types", &[]).await?;
+        let remembered = sql.query("SELECT name, layout FROM untorn.layouts", &[]).await?;
         let parse = |row: &tokio_postgres::Row| Some((row.get(0), serde_json::from_str(row.get(1)).ok()?));
         self.remembered = remembered.iter().filter_map(parse).collect();
         self.to_remember.clear();
         Ok(())
     }
 
-    pub(crate) async fn remember_types(&mut self) -> Result<(), Failure> {
+    pub(crate) async fn remember_layouts(&mut self) -> Result<(), Failure> {
         if self.to_remember.is_empty() {
             return Ok(());
         }
         let names: Vec<String> = self.to_remember.keys().cloned().collect();
-        let types = self.to_remember.values().map(serde_json::to_string).collect::<Result<Vec<_>, _>>();
-        let store = "INSERT INTO untorn.column_types SELECT * FROM ROWS FROM (pg_catalog.unnest($1::text[]), pg_catalog.unnest($2::text[]))
-                     ON CONFLICT (name) DO UPDATE SET types = excluded.types";
+        let layouts = self.to_remember.values().map(serde_json::to_string).collect::<Result<Vec<_>, _>>();
+        let store = "INSERT INTO untorn.layouts SELECT * FROM ROWS FROM (pg_catalog.unnest($1::text[]), pg_catalog.unnest($2::text[]))
+                     ON CONFLICT (name) DO UPDATE SET layout = excluded.layout";
         let mut sql = self.take_session().await?;
-        sql.query(store, &[&names, &types.map_err(Failure::lost)?]).await?;
+        sql.query(store, &[&names, &layouts.map_err(Failure::lost)?]).await?;
         self.sql = Some(sql);
         self.remembered.append(&mut self.to_remember);
         Ok(())

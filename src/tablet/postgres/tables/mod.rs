@@ -7,6 +7,7 @@ pub mod catalog_watch;
 pub mod catalogue;
 pub mod create;
 pub mod find;
+pub mod layout;
 pub mod names;
 pub mod partitions;
 pub mod renamed;
