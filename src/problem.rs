@@ -80,6 +80,8 @@ kinds! {
     KeyMissing = "key-missing",
     /// A partition at the source is not one at the replica.
     PartitionDetached = "partition-detached",
+    /// A partition at the replica is not one at the source.
+    PartitionAttached = "partition-attached",
     RowRefused = "row-refused",
     /// Two source servers had the same key, and the replica holds one row for it.
     KeyOverlap = "key-overlap",
@@ -113,6 +115,12 @@ pub struct Server {
 }
 
 impl Server {
+    /// One whose address is not known here.
+    #[must_use]
+    pub fn named(name: &str) -> Self {
+        Self { name: name.to_owned(), label: name.to_owned() }
+    }
+
     #[must_use]
     pub fn tablet(name: &str) -> Self {
         Self { name: name.to_owned(), label: format!("replica tablet {name}") }

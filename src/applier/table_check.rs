@@ -250,7 +250,7 @@ impl TableChecker {
         for ((table, stream), verdict) in expected.iter().zip(streams).zip(verdicts) {
             let name = table.definition.name.clone();
             let check = match verdict {
-                Verdict::Same => TableCheck::Same,
+                Verdict::Same => unlogged(stream, table.definition).map_or(TableCheck::Same, TableCheck::Different),
                 Verdict::Different(problem) => TableCheck::Different(problem),
                 Verdict::Unknown => continue,
                 Verdict::NeedsCopy(cause) => {
@@ -349,7 +349,7 @@ impl TableChecker {
         }
         let message =
             format!("table {table} was dropped or renamed there, and the replica still has that server's rows");
-        let problem = Server { name: stream.to_owned(), label: stream.to_owned() }.problem(Kind::TableDropped, message);
+        let problem = Server::named(stream).problem(Kind::TableDropped, message);
         let remedy =
             format!("keep them with `{}`, or copy the table from the other servers", command("skip --table", table));
         Ok(are_replaced.contains(&false).then(|| problem.with_remedy(remedy).with_recopy(table)))
@@ -369,6 +369,16 @@ impl TableChecker {
             }
         }
     }
+}
+
+fn unlogged(stream: &str, table: &TableDefinition) -> Option<Problem> {
+    let message = format!(
+        "partition {} of table {} is UNLOGGED, so its changes are not sent",
+        table.unlogged.first()?,
+        table.name
+    );
+    let sql: Vec<_> = table.unlogged.iter().map(|partition| format!("ALTER TABLE {partition} SET LOGGED;")).collect();
+    Some(Server::named(stream).problem(Kind::TableUnpublished, message).of_table(&table.name).with_sql(sql.join("\n")))
 }
 
 fn lacks_skipped(table: &str, transaction: &str) -> Problem {

@@ -21,6 +21,8 @@ pub struct Scalar {
     pub name: String,
     /// -1 where there is none.
     pub modifier: i32,
+    /// The attributes that lead to it in a composite type; else empty.
+    pub attribute: String,
 }
 
 /// The types of a table's columns, keyed by column name.
@@ -35,27 +37,33 @@ pub async fn of_tables(sql: &mut Sql, tables: &[u32]) -> Result<HashMap<u32, Col
         WITH RECURSIVE used AS MATERIALIZED (
             SELECT attrelid, attname, atttypid, atttypmod FROM pg_catalog.pg_attribute
             WHERE attrelid = ANY ($1) AND attnum > 0 AND NOT attisdropped),
-        part(top, top_modifier, path, type, modifier) AS (
-            SELECT DISTINCT atttypid, atttypmod, ARRAY[]::int2[], atttypid, atttypmod FROM used
+        part(top, top_modifier, path, attribute, type, modifier) AS (
+            SELECT DISTINCT atttypid, atttypmod, ARRAY[]::int2[], ''::text COLLATE \"C\", atttypid, atttypmod FROM used
             UNION ALL
-            SELECT p.top, p.top_modifier, p.path || i.nth, i.type, i.modifier
+            SELECT p.top, p.top_modifier, p.path || i.nth, p.attribute || i.attribute, i.type, i.modifier
             FROM part p JOIN pg_catalog.pg_type t ON t.oid = p.type, LATERAL (
-                SELECT 0::int2, t.typbasetype, t.typtypmod WHERE t.typtype = 'd'
-                UNION ALL SELECT 0::int2, t.typelem, p.modifier WHERE t.typtype = 'b' AND t.typcategory = 'A'
-                UNION ALL SELECT a.attnum, a.atttypid, a.atttypmod FROM pg_catalog.pg_attribute a
-                    WHERE a.attrelid = t.typrelid AND a.attnum > 0 AND NOT a.attisdropped) i (nth, type, modifier)),
+                SELECT 0::int2, '', t.typbasetype, t.typtypmod WHERE t.typtype = 'd'
+                UNION ALL SELECT 0::int2, '', t.typelem, p.modifier WHERE t.typtype = 'b' AND t.typcategory = 'A'
+                UNION ALL SELECT a.attnum, '.' || a.attname, a.atttypid, a.atttypmod FROM pg_catalog.pg_attribute a
+                    WHERE a.attrelid = t.typrelid AND a.attnum > 0 AND NOT a.attisdropped) i (nth, attribute, type, modifier)),
         resolved AS MATERIALIZED (
             SELECT top, top_modifier, pg_catalog.format_type(top, top_modifier) AS sql,
                    pg_catalog.array_agg(CASE t.typtype WHEN 'e' THEN 'enum' ELSE t.typname::text END ORDER BY path) AS names,
-                   pg_catalog.array_agg(modifier ORDER BY path) AS modifiers
+                   pg_catalog.array_agg(modifier ORDER BY path) AS modifiers,
+                   pg_catalog.array_agg(attribute ORDER BY path) AS attributes
             FROM part JOIN pg_catalog.pg_type t ON t.oid = type
             WHERE t.typtype NOT IN ('d', 'c') AND t.typcategory <> 'A' GROUP BY top, top_modifier)
-        SELECT attrelid, attname::text, coalesce(sql, ''), coalesce(names, '{}'), coalesce(modifiers, '{}')
+        SELECT attrelid, attname::text, coalesce(sql, ''), coalesce(names, '{}'), coalesce(modifiers, '{}'), coalesce(attributes, '{}')
         FROM used LEFT JOIN resolved ON top = atttypid AND top_modifier = atttypmod";
     let mut found: HashMap<u32, ColumnTypes> = HashMap::new();
     for row in sql.query(query, &[&tables]).await? {
         let (names, modifiers): (Vec<String>, Vec<i32>) = (row.get(3), row.get(4));
-        let scalars = names.into_iter().zip(modifiers).map(|(name, modifier)| Scalar { name, modifier }).collect();
+        let scalars = names
+            .into_iter()
+            .zip(modifiers)
+            .zip(row.get::<_, Vec<String>>(5))
+            .map(|((name, modifier), attribute)| Scalar { name, modifier, attribute })
+            .collect();
         found.entry(row.get(0)).or_default().insert(row.get(1), ColumnType { sql: row.get(2), scalars });
     }
     Ok(found)
@@ -68,7 +76,13 @@ impl ColumnType {
     pub fn may_round(&self, source: &Self) -> bool {
         match (&self.scalars[..], &source.scalars[..]) {
             ([held], _) if held.is_text() => false,
-            (held, source) if held.len() == source.len() => held.iter().zip(source).any(|(h, s)| !h.keeps(s)),
+            (held, source) if held.len() == source.len() => {
+                // A record's text has no names, so another order crosses the values.
+                let is_moved = |h: &Scalar, s: &Scalar| {
+                    h.attribute != s.attribute && held.iter().any(|other| other.attribute == s.attribute)
+                };
+                held.iter().zip(source).any(|(h, s)| !h.keeps(s) || is_moved(h, s))
+            }
             // The server refuses a record with another number of attributes.
             _ => false,
         }
@@ -120,7 +134,10 @@ mod tests {
     use super::*;
 
     fn of(name: &str, modifier: i32) -> ColumnType {
-        ColumnType { sql: String::new(), scalars: vec![Scalar { name: name.into(), modifier }] }
+        ColumnType {
+            sql: String::new(),
+            scalars: vec![Scalar { name: name.into(), modifier, attribute: String::new() }],
+        }
     }
 
     fn numeric(precision: i32, scale: i32) -> ColumnType {
@@ -146,6 +163,16 @@ mod tests {
         for (narrow, wide) in pairs {
             assert!(narrow.may_round(&wide) && !wide.may_round(&narrow), "{narrow:?} and {wide:?}");
         }
+    }
+
+    #[test]
+    fn attributes_in_another_order_cross_their_values() {
+        let record = |attributes: [&str; 2]| {
+            let scalar = |attribute: &str| Scalar { name: "int4".into(), modifier: -1, attribute: attribute.into() };
+            ColumnType { sql: String::new(), scalars: attributes.map(scalar).into() }
+        };
+        assert!(record([".lon", ".lat"]).may_round(&record([".lat", ".lon"])));
+        assert!(!record([".lat", ".lng"]).may_round(&record([".lat", ".lon"])));
     }
 
     #[test]

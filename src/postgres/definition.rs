@@ -9,6 +9,8 @@ pub struct TableDefinition {
     pub name: String,
     pub columns: Vec<ColumnDefinition>,
     pub partition: Option<Partition>,
+    /// Its UNLOGGED partitions, as SQL takes them: their changes are not sent.
+    pub unlogged: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]

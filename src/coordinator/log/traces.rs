@@ -20,7 +20,7 @@ pub struct Traces<'a> {
     pub schema: Option<&'a str>,
     /// `toast.file.counted` of a table that may be made UNLOGGED.
     pub storage: Option<&'a str>,
-    /// `oid-xmin` of each partition of a table that is published as a whole, with `+` if it may have brought rows.
+    /// `oid-xmin-storage` of each partition of a table that is published as a whole, with `+` if it may have brought rows.
     pub partitions: Option<&'a str>,
 }
 

@@ -34,7 +34,7 @@ impl Coordinator {
     #[must_use]
     pub fn rewound(&self, stream: SourceTabletId) -> Option<Problem> {
         let (message, name) = (self.state().incidents.rewound.get(&stream)?, self.state().stream_name(stream));
-        let problem = Server { name: name.to_owned(), label: name.to_owned() }.problem(Kind::SourceRewound, message);
+        let problem = Server::named(name).problem(Kind::SourceRewound, message);
         Some(problem.with_remedy("if the former server is back, `untorn retry` checks it again"))
     }
 

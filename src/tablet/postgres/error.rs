@@ -75,6 +75,14 @@ pub struct StatementError {
     pub statement: String,
 }
 
+#[derive(Debug)]
+pub(crate) struct RefusedCopy {
+    pub(crate) shape: Arc<TableShape>,
+    pub(crate) failure: Failure,
+    /// Where an enum lacks a label: the types and texts among which it is.
+    pub(crate) values: (Vec<String>, Vec<String>),
+}
+
 /// Why a group was not applied. The server's transaction is rolled back then, or its outcome is unknown and the session
 /// of no further use.
 #[derive(Debug)]
@@ -83,7 +91,7 @@ pub(crate) enum ReplicaError {
     /// The server said so, to a statement.
     Server(StatementError),
     /// The server said so to rows of a copy. They are no transaction's, so nobody can skip them.
-    Copy(Arc<TableShape>, Failure),
+    Copy(Box<RefusedCopy>),
     /// The progress row is not where it was, or somebody else's.
     ProgressMoved,
 }

@@ -76,3 +76,15 @@ async fn the_replica_is_widened_while_untorn_is_stopped() {
     site.start();
     site.green("the types are equal again").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_remedy_converts_floats_and_money() {
+    let mut site = Site::new(Setup::new(Replica::Postgres)).await;
+    site.at_replica("CREATE TABLE sums (id int PRIMARY KEY, count float8, amount money)").await;
+    site.at_source("CREATE TABLE sums (id int PRIMARY KEY, count bigint, amount numeric)").await;
+    site.at_source("INSERT INTO sums VALUES (1, 9007199254740993, 1.2345); CREATE PUBLICATION untorn FOR ALL TABLES")
+        .await;
+    site.start();
+    until_true(site.replica(), "SELECT count(*) = 1 FROM sums").await;
+    site.fix("column-type", "public.sums").await;
+}

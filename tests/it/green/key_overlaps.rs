@@ -1,7 +1,7 @@
 //! Two source servers have the same key, of which a PostgreSQL replica holds one row.
 
 use super::setup::{Replica, Setup};
-use super::site::Site;
+use super::site::{Site, until_true};
 
 /// The first server has the keys 1 to 1,000, and the second has 5,000.
 async fn site(at_replica: &str) -> Site {
@@ -53,6 +53,17 @@ async fn an_overlap_is_still_known_after_a_restart() {
     site.start();
     site.assert_wait_fails();
     site.fix("key-overlap", "public.customers").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_while_both_have_the_key_stops_nothing() {
+    let mut site = site("SELECT").await;
+    site.sources[1].execute("INSERT INTO customers VALUES (1, 'b')").await;
+    let trouble = site.trouble("key-overlap", Some("public.customers")).await;
+    site.at_replica("DELETE FROM customers WHERE id = 2").await;
+    site.follow(&trouble).await;
+    until_true(site.replica(), "SELECT count(*) = 1001 FROM customers").await;
+    overlap(&mut site, "SELECT", "id = 1").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

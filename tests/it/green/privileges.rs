@@ -54,6 +54,14 @@ async fn the_replica_role_may_not_write() {
         site.fix("replica-privilege", "shop.items").await;
     }
 
+    // A column's type is in another schema than its table.
+    site.everywhere(
+        "CREATE SCHEMA kinds; CREATE TYPE kinds.size AS ENUM ('small'); ALTER TABLE shop.items ADD size kinds.size",
+    )
+    .await;
+    site.at_source("UPDATE shop.items SET size = 'small'").await;
+    site.fix("replica-privilege", "shop.items").await;
+
     // The server names the table in its message only, and the remedy is the role's.
     site.at_replica("ALTER TABLE shop.items ENABLE ROW LEVEL SECURITY").await;
     site.at_source("UPDATE shop.items SET n = 1").await;

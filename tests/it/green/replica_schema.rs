@@ -114,3 +114,48 @@ async fn tables_have_rows_before_the_first_copy() {
     site.start();
     site.fix_all("table-not-empty").await;
 }
+
+const VISITS: &str = "CREATE TABLE visits (day int PRIMARY KEY) PARTITION BY RANGE (day);
+    CREATE TABLE visits_1 PARTITION OF visits FOR VALUES FROM (0) TO (10);
+    CREATE TABLE visits_2 PARTITION OF visits FOR VALUES FROM (10) TO (20)";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_partition_is_detached_at_the_source() {
+    let mut site = Site::new(Setup::new(Replica::Postgres)).await;
+    site.everywhere(VISITS).await;
+    site.at_source("INSERT INTO visits VALUES (1), (11); CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    site.start();
+    site.green("the first copy").await;
+
+    site.at_source("ALTER TABLE visits DETACH PARTITION visits_1").await;
+    site.fix("partition-attached", "public.visits_1").await;
+    assert_eq!(site.replica().execute("SELECT day FROM visits").await, ["11"]);
+
+    site.at_source("ALTER TABLE visits DETACH PARTITION visits_2; INSERT INTO visits_2 VALUES (99)").await;
+    site.fix("row-refused", "public.visits_2").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_partition_of_a_published_root_is_unlogged() {
+    let mut site = Site::new(Setup::new(Replica::Postgres)).await;
+    site.everywhere(VISITS).await;
+    site.at_source("CREATE PUBLICATION untorn FOR ALL TABLES WITH (publish_via_partition_root)").await;
+    site.start();
+    site.green("the first copy").await;
+
+    site.at_source("ALTER TABLE visits_1 SET UNLOGGED").await;
+    site.trouble("table-unpublished", Some("public.visits")).await;
+    site.at_source("INSERT INTO visits VALUES (1)").await;
+    site.fix("table-unpublished", "public.visits").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_label_is_renamed_at_the_source() {
+    let mut site = Site::new(Setup::new(Replica::Postgres)).await;
+    site.everywhere("CREATE TYPE mood AS ENUM ('sad'); CREATE TABLE days (id int PRIMARY KEY, mood mood)").await;
+    site.at_source("INSERT INTO days VALUES (1, 'sad'); CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    site.start();
+    site.green("the first copy").await;
+    site.at_source("ALTER TYPE mood RENAME VALUE 'sad' TO 'blue'").await;
+    site.fix("row-refused", "public.days").await;
+}

@@ -15,6 +15,8 @@ const MAX_REMEDIES: usize = 40;
 const MAX_REPEATS: u32 = 3;
 /// When an operator with nothing else to do tries `untorn retry`.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
+/// How long a trouble may outlive its cause: a few checks of the tables.
+const STALE_FOR: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(300);
 
 /// Bounds on waiting. No property depends on them but that something happens at all.
@@ -127,7 +129,20 @@ async fn follow(world: &mut World, trouble: &Value, followed: &mut Followed) -> 
     servers.extend(world.replica.iter().map(|replica| (REPLICA, replica)));
     let outcome = world.untorn.follow(&servers, trouble).await;
     followed.insert(remedy, (times + 1, Instant::now()));
-    outcome.map_err(|error| world.failure(Kind::RemedyFailed, error))
+    let Err(error) = outcome else { return Ok(()) };
+    // The last check of the tables may be from before the schedule itself undid the cause.
+    let (begun, is_from_check) = (Instant::now(), trouble["streams"].as_array().is_some_and(Vec::is_empty));
+    while is_from_check && begun.elapsed() < STALE_FOR {
+        if world.untorn.replication()["troubles"]
+            .as_array()
+            .is_some_and(|troubles| troubles.iter().all(|other| other["text"] != trouble["text"]))
+        {
+            world.count("stale_remedies");
+            return Ok(());
+        }
+        tokio::time::sleep(POLL).await;
+    }
+    Err(world.failure(Kind::RemedyFailed, error))
 }
 
 /// A trouble's remedy in one line.

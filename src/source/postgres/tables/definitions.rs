@@ -13,6 +13,11 @@ const PARTITIONS: &str = "
     JOIN pg_catalog.pg_class p ON p.oid = i.inhparent JOIN pg_catalog.pg_namespace n ON n.oid = p.relnamespace
     WHERE c.oid = ANY ($1) AND c.relpartbound IS NOT NULL";
 
+const UNLOGGED_PARTITIONS: &str = "
+    SELECT a.relid::oid, pg_catalog.format('%I.%I', n.nspname, c.relname)
+    FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace, pg_catalog.pg_partition_ancestors(c.oid) a
+    WHERE c.relispartition AND c.relkind = 'r' AND c.relpersistence = 'u' ORDER BY 2";
+
 /// For each of these types, the statements that create it and the types that it is made of, those first. A part may
 /// exist already, and is skipped then.
 const CREATE_TYPES: &str = "
@@ -70,13 +75,22 @@ pub async fn of(
             partitions.insert(row.get::<_, u32>(0), Partition { parent, bound: row.get(3) });
         }
     }
+    let mut unlogged: HashMap<u32, Vec<String>> = HashMap::new();
+    for row in sql.query(UNLOGGED_PARTITIONS, &[]).await? {
+        unlogged.entry(row.get(0)).or_default().push(row.get(1));
+    }
     let define = |PublishedRelation { name, relation, .. }: &PublishedRelation| {
         let columns = relation.columns.iter().map(|column| ColumnDefinition {
             column: column.logged(&names),
             exact: exact.get(&relation.id).and_then(|table| table.get(&column.name)).cloned().unwrap_or_default(),
             create_type: create.get(&column.type_id).cloned().flatten(),
         });
-        TableDefinition { name: name.clone(), columns: columns.collect(), partition: partitions.remove(&relation.id) }
+        TableDefinition {
+            name: name.clone(),
+            columns: columns.collect(),
+            partition: partitions.remove(&relation.id),
+            unlogged: unlogged.remove(&relation.id).unwrap_or_default(),
+        }
     };
     Ok(tables.iter().map(define).collect())
 }

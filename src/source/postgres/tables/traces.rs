@@ -19,7 +19,7 @@ const TRACES: &str = "
                WITH RECURSIVE tree(part, attached) AS (
                    SELECT inhrelid, xmin FROM pg_catalog.pg_inherits WHERE inhparent = c.oid
                    UNION ALL SELECT i.inhrelid, i.xmin FROM tree JOIN pg_catalog.pg_inherits i ON i.inhparent = part)
-               SELECT coalesce(pg_catalog.string_agg(part || '-' || attached || CASE
+               SELECT coalesce(pg_catalog.string_agg(part || '-' || attached || '-' || p.reltoastrelid || p.relpersistence::text || CASE
                           WHEN a.xmin = attached THEN ''
                           WHEN p.relkind = 'r' AND pg_catalog.pg_relation_size(part) = 0 THEN ''
                           ELSE '+' END, '.' ORDER BY part), '')

@@ -4,9 +4,10 @@ use crate::coordinator::Decided;
 use crate::postgres::Failure;
 use crate::tablet::TabletError;
 use crate::tablet::postgres::checks::remedy;
-use crate::tablet::postgres::error::{ReplicaError, StatementError, is_refusal, tablet_error};
+use crate::tablet::postgres::error::{RefusedCopy, ReplicaError, StatementError, is_refusal, tablet_error};
 use crate::tablet::postgres::sessions::all_servers::Sessions;
 use crate::tablet::postgres::state::{PostgresTablet, ServerState};
+use crate::tablet::postgres::tables::types::is_missing_label;
 use crate::tablet::store::Store;
 use std::sync::Arc;
 
@@ -22,8 +23,9 @@ impl<S: Store> PostgresTablet<S> {
         let mut copied = None;
         let (error, said) = match error {
             ReplicaError::Tablet(error) => (error, None),
-            ReplicaError::Copy(shape, failure) => {
-                copied = Some(shape);
+            ReplicaError::Copy(copy) => {
+                let RefusedCopy { shape, failure, values } = *copy;
+                copied = Some((shape, values));
                 (tablet_error(&failure, session.label(), session.role()), Some(failure))
             }
             // The next session finds out where it is, and whose.
@@ -42,11 +44,14 @@ impl<S: Store> PostgresTablet<S> {
         }
         let answer = match (error, said, copied) {
             (_, Some(failure), _) if !is_refusal(&failure) => self.not_refused(&mut session, &failure).await,
-            (TabletError::Refused(problem), Some(failure), Some(shape)) => {
+            (TabletError::Refused(problem), Some(failure), Some((shape, values))) => {
                 let message = format!("a copy of table {} cannot be shown: {}", shape.quoted, problem.message);
                 let problem = problem.with_message(message);
-                let advised =
-                    remedy::advise(&mut session.current_session().sql, problem.clone(), &failure, &shape).await;
+                let session = session.current_session();
+                let advised = match is_missing_label(&failure) {
+                    true => session.advise_labels(problem.clone().of_table(&shape.schema.name), values).await,
+                    false => remedy::advise(&mut session.sql, problem.clone(), &failure, &shape).await,
+                };
                 TabletError::Refused(advised.unwrap_or(problem))
             }
             // Also where the run could not even be prepared: a row that one of its transactions needs may be gone.
@@ -78,12 +83,6 @@ impl<S: Store> PostgresTablet<S> {
         // The error does not name the table's schema.
         let tables: Vec<String> =
             self.staging.learned().await.into_iter().flatten().map(|schema| schema.name).collect();
-        let grants = remedy::table_grants(&mut session.current_session().sql, &tables).await.unwrap_or_default();
-        let (mut grants, tables): (Vec<_>, Vec<_>) = grants.into_iter().unzip();
-        grants.dedup();
-        match tables.first() {
-            Some(table) => TabletError::Refused(problem.clone().of_table(table).with_sql(grants.join("\n"))),
-            None => error,
-        }
+        TabletError::Refused(remedy::advise_grants(&mut session.current_session().sql, problem.clone(), &tables).await)
     }
 }

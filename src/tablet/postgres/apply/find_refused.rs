@@ -15,6 +15,7 @@ use crate::tablet::postgres::rows::narrow_columns;
 use crate::tablet::postgres::sessions::all_servers::Sessions;
 use crate::tablet::postgres::state::{PostgresTablet, RefusedTransaction, ServerState};
 use crate::tablet::postgres::statements::change::PutMode;
+use crate::tablet::postgres::tables::types::is_missing_label;
 use crate::tablet::store::Store;
 use crate::tablet::{RefusedWrite, TabletError};
 use std::ops::Range;
@@ -193,10 +194,8 @@ impl<S: Store> PostgresTablet<S> {
                         let comes = failure.code == NO_ROW && !shape.leaves_out;
                         lacks = stream.filter(|_| comes).map(|stream| (shape.schema.table, stream));
                     }
-                    if let Some(values) = values.filter(|_| failure.origin.routine == "enum_in") {
-                        let labels = session.current_session().lacks_labels(values).await?;
-                        advice =
-                            advice.with_remedy("the source's type has labels that are missing here").with_sql(labels);
+                    if let Some(values) = values.filter(|_| is_missing_label(failure)) {
+                        advice = session.current_session().advise_labels(advice, values).await?;
                     }
                     if narrow_columns::TOO_NARROW.contains(&&*failure.code) && !widened.is_empty() {
                         advice = advice.with_remedy("the source has more room for the value").with_sql(widened);

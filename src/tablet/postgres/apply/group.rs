@@ -81,7 +81,7 @@ impl<S: Store> PostgresTablet<S> {
         if let Some(written) = written.filter(|written| written.behind_others) {
             written.refuse_shared(session).await?;
         }
-        self.show(session, parts).await?;
+        self.show(session, parts, puts).await?;
         for (position, transaction, cause) in skipped {
             let position = i64::try_from(position.0).unwrap_or(i64::MAX);
             let note = "INSERT INTO untorn.skipped (position, transaction, cause) VALUES ($1, $2, $3)";
@@ -99,15 +99,18 @@ impl<S: Store> PostgresTablet<S> {
         step: GroupCommit,
         done: Result<(u64, Option<PreparedRun>), ReplicaError>,
     ) -> Result<(u64, Option<PreparedRun>), ReplicaError> {
-        match done {
-            Err(ReplicaError::Server(refusal)) if is_unique(&refusal.failure) => {
-                session.roll_back().await?;
-                self.forget_shapes();
-                // Seldom, and nobody else's call is to keep room for it.
-                Box::pin(self.group(session, group, None, step, PutMode::Replace)).await
-            }
-            done => done,
+        let failure = match &done {
+            Err(ReplicaError::Server(refusal)) => Some(&refusal.failure),
+            Err(ReplicaError::Copy(copy)) => Some(&copy.failure),
+            _ => None,
+        };
+        if !failure.is_some_and(is_unique) {
+            return done;
         }
+        session.roll_back().await?;
+        self.forget_shapes();
+        // Seldom, and nobody else's call is to keep room for it.
+        Box::pin(self.group(session, group, None, step, PutMode::Replace)).await
     }
 
     /// Applies decisions in groups; what was applied before a failure stays so.

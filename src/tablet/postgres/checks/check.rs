@@ -309,7 +309,7 @@ impl ServerCheck<'_> {
             self.found(
                 false,
                 &format!("column {name} of table {quoted} is {held} here and {wanted} at the source: values may be changed or refused"),
-                alter_type(&quoted, &name, &sql_type),
+                alter_type(quoted, (&name, &held), &sql_type),
             );
         }
         let is_sent = |name: &str| table.columns.iter().any(|column| column.name == name);

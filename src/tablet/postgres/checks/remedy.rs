@@ -74,6 +74,10 @@ pub(crate) async fn advise(
             let fix = format!("CREATE TABLE {part} PARTITION OF {table} DEFAULT;");
             problem.with_remedy("none of its partitions takes the row").with_sql(fix)
         }
+        "23514" if origin.constraint.is_empty() && !shape.part_of.is_empty() => {
+            let fix = format!("ALTER TABLE {} DETACH PARTITION {table};", quoted(&shape.part_of[0]));
+            problem.with_remedy("it is a partition with other bounds at the source, or none").with_sql(fix)
+        }
         "22P02" if origin.routine == "record_in" => problem.with_remedy(
             "a composite type has other attributes here; `untorn check --connect` prints the ALTER TYPE that it needs",
         ),
@@ -82,7 +86,8 @@ pub(crate) async fn advise(
         }
         code if code.starts_with("22") => {
             let held = catalogued(sql, table).await?;
-            let alter = |(name, _, wanted): (String, String, String)| alter_type(table, &name, &quote(&wanted));
+            let alter =
+                |(name, held, wanted): (String, String, String)| alter_type(table, (&name, &held), &quote(&wanted));
             let fixes: Vec<String> = held.iter().flat_map(|held| other_types(&shape.schema, held)).map(alter).collect();
             if fixes.is_empty() {
                 return Ok(problem);
@@ -109,16 +114,25 @@ pub(crate) async fn not_empty(sql: &mut Sql, quoted: &str, rows: &str) -> Result
     Ok(Problem::new(Kind::TableNotEmpty, message).with_sql(fix))
 }
 
-/// The statements that grant the privileges which the role lacks on these tables, each with its table.
-pub(crate) async fn table_grants(sql: &mut Sql, tables: &[String]) -> Result<Vec<(String, String)>, Failure> {
+/// Gives a problem of privileges the statements that grant what the role lacks on these tables, and on their schemas and types.
+pub(crate) async fn advise_grants(sql: &mut Sql, problem: Problem, tables: &[String]) -> Problem {
     let query = "
         WITH t AS (SELECT c.oid, n.oid AS schema, n.nspname, c.relname
                    FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
                    WHERE n.nspname || '.' || c.relname = ANY ($1))
         SELECT pg_catalog.format('GRANT USAGE ON SCHEMA %I TO %I;', nspname, current_user), nspname || '.' || relname FROM t
         WHERE NOT pg_catalog.has_schema_privilege(schema, 'USAGE')
+        UNION SELECT pg_catalog.format('GRANT USAGE ON SCHEMA %s TO %I;', typnamespace::regnamespace, current_user), nspname || '.' || relname
+        FROM t JOIN pg_catalog.pg_attribute ON attrelid = t.oid JOIN pg_catalog.pg_type y ON y.oid = atttypid
+        WHERE NOT pg_catalog.has_schema_privilege(typnamespace, 'USAGE') AND typnamespace <> schema
         UNION SELECT pg_catalog.format('GRANT SELECT, INSERT, UPDATE, DELETE ON %I.%I TO %I;', nspname, relname, current_user), nspname || '.' || relname
         FROM t, pg_catalog.unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) p WHERE NOT pg_catalog.has_table_privilege(t.oid, p)
         ORDER BY 1";
-    Ok(sql.query(query, &[&tables]).await?.iter().map(|row| (row.get(0), row.get(1))).collect())
+    let rows = sql.query(query, &[&tables]).await.unwrap_or_default();
+    let mut grants: Vec<&str> = rows.iter().map(|row| row.get(0)).collect();
+    grants.dedup();
+    match rows.first() {
+        Some(row) => problem.of_table(row.get::<_, &str>(1)).with_sql(grants.join("\n")),
+        None => problem,
+    }
 }

@@ -1,5 +1,6 @@
 //! Whether the servers' tables have the sources' current columns and keep their values, also while nothing is written.
 
+use super::remedy::advise_grants;
 use crate::postgres::column_types::ColumnTypes;
 use crate::postgres::definition::{ColumnDefinition, TableDefinition};
 use crate::postgres::quote;
@@ -14,11 +15,23 @@ use crate::tablet::postgres::tables::names::{alter_type, quoted};
 use crate::tablet::schema::{ExpectedTable, ReplicaSchema, TableProblems, Verdict};
 use crate::tablet::store::Store;
 use async_trait::async_trait;
+use std::collections::BTreeSet;
+use std::slice;
 use std::sync::Arc;
+
+/// Each partitioned table of any source, with each of its partitions.
+type Partitions<'a> = BTreeSet<(&'a str, &'a str)>;
 
 #[async_trait]
 impl<S: Store> ReplicaSchema for PostgresTablet<S> {
     async fn refresh(&self) -> Result<bool, Problem> {
+        // Only a new session of the applier's finds out whether the server still has what was applied.
+        if let Ok(mut server) = self.server.try_lock()
+            && let Some(session) = server.session.as_mut()
+            && !session.are_alive()
+        {
+            return Err(session.label().problem(Kind::ReplicaUnavailable, "the connection was lost"));
+        }
         let mut has_changed = false;
         for catalog in self.catalogs.lock().await.iter_mut() {
             has_changed |= catalog.refresh().await.map_err(|failure| catalog.problem(&failure))?;
@@ -32,13 +45,17 @@ impl<S: Store> ReplicaSchema for PostgresTablet<S> {
             columns.filter_map(|defined| Some((defined.column.type_name.clone(), defined.create_type.clone()?)));
         self.create_types.lock().extend(types);
         let (mut catalogs, mut verdicts) = (self.catalogs.lock().await, Vec::new());
+        let partitions: Partitions<'_> = tables
+            .iter()
+            .filter_map(|table| Some((&*table.definition.partition.as_ref()?.parent, &*table.definition.name)))
+            .collect();
         for table in tables {
             let columns = table.definition.logged_columns().cloned().collect();
             let schema = TableSchema { table: table.id, name: table.definition.name.clone(), version: 1, columns };
             let mut verdict = Verdict::Same;
             // A table that is placed nowhere stops its copy.
             for &server in self.servers.sharding(&schema).iter().flat_map(|sharding| sharding.servers()) {
-                match self.compare_at(&mut catalogs[server], table, &schema).await? {
+                match self.compare_at(&mut catalogs[server], table, &schema, &partitions).await? {
                     Verdict::Same => {}
                     _ if matches!(verdict, Verdict::NeedsCopy(_)) => {}
                     other => verdict = other,
@@ -97,6 +114,7 @@ impl<S: Store> PostgresTablet<S> {
         catalog: &mut CatalogWatch,
         table: &ExpectedTable<'_>,
         schema: &TableSchema,
+        partitions: &Partitions<'_>,
     ) -> Result<Verdict, Problem> {
         let (definition, server) = (table.definition, catalog.target.label());
         let held = catalog.tables.get(&definition.name);
@@ -109,8 +127,9 @@ impl<S: Store> PostgresTablet<S> {
                 return Ok(Verdict::NeedsCopy(cause));
             }
             let parent = definition.partition.as_ref().and_then(|partition| catalog.tables.get(&partition.parent));
-            if let Some(problem) =
-                rounds(&server, definition, held).or_else(|| detached(&server, definition, held, parent))
+            if let Some(problem) = rounds(&server, definition, held)
+                .or_else(|| detached(&server, definition, held, parent))
+                .or_else(|| attached(&server, &definition.name, held, partitions))
             {
                 return Ok(Verdict::Different(problem));
             }
@@ -130,16 +149,21 @@ impl<S: Store> PostgresTablet<S> {
         let missing = MissingPolicy { held: true, ..self.options.missing };
         let mut sql = catalog.take_session().await.map_err(|failure| catalog.problem(&failure))?;
         let found = find(&mut sql, schema, missing, &lineage).await;
-        catalog.sql = Some(sql);
-        Ok(match found {
+        let verdict = match found {
             Ok(_) => Verdict::Same,
             Err(ShapeError::Lacks(problem)) => Verdict::Different(problem.at(&server).of_table(&definition.name)),
             // It waited for a lock, or a write has added the column meanwhile.
             Err(ShapeError::Server(failure)) if ["55P03", "42701"].contains(&&*failure.code) => Verdict::Unknown,
             Err(ShapeError::Server(failure)) => {
-                Verdict::Different(catalog.problem(&failure).of_table(&definition.name))
+                let problem = catalog.problem(&failure).of_table(&definition.name);
+                Verdict::Different(match problem.kind {
+                    Kind::ReplicaPrivilege => advise_grants(&mut sql, problem, slice::from_ref(&definition.name)).await,
+                    _ => problem,
+                })
             }
-        })
+        };
+        catalog.sql = Some(sql);
+        Ok(verdict)
     }
 }
 
@@ -166,24 +190,27 @@ fn rounds(server: &Server, table: &TableDefinition, held: &HeldTable) -> Option<
     let (mut columns, mut sql) = (Vec::new(), Vec::new());
     // A partition has the columns of its parent.
     let altered =
-        table.partition.as_ref().filter(|_| held.is_partition).map_or(&table.name, |partition| &partition.parent);
+        table.partition.as_ref().filter(|_| held.parent.is_some()).map_or(&table.name, |partition| &partition.parent);
     let altered = quoted(altered);
     for ColumnDefinition { column, exact, .. } in rounding(table, &held.layout.types) {
         let (name, here, wanted) = (quote(&column.name), &held.layout.types.get(&column.name)?.sql, &exact.sql);
-        columns.push(format!("column {name} of table {altered} is {here} here and {wanted} at the source"));
-        // A domain or composite type of the same name must be changed itself.
-        if here != wanted {
-            sql.push(alter_type(&altered, &name, &wanted));
+        if here == wanted {
+            // A domain or composite type must be changed itself.
+            columns.push(format!("type {here} of column {name} of table {altered} is defined otherwise at the source"));
+        } else {
+            columns.push(format!("column {name} of table {altered} is {here} here and {wanted} at the source"));
+            sql.push(alter_type(&altered, (&name, here), wanted));
         }
     }
     let problem = server.problem(Kind::ColumnType, format!("{}, so values may be rounded", columns.join("; ")));
-    let problem =
-        problem.with_remedy("give it the source's type, and the table is copied again").with_sql(sql.join("\n"));
+    let problem = problem
+        .with_remedy("give it the source's type (drop views that use it first), and the table is copied again")
+        .with_sql(sql.join("\n"));
     (!columns.is_empty()).then(|| problem.of_table(&table.name))
 }
 
 fn detached(server: &Server, table: &TableDefinition, held: &HeldTable, parent: Option<&HeldTable>) -> Option<Problem> {
-    let partition = table.partition.as_ref().filter(|_| !held.is_partition)?;
+    let partition = table.partition.as_ref().filter(|_| held.parent.is_none())?;
     let parent = parent.filter(|parent| parent.is_partitioned)?;
     let (name, whole) = (quoted(&table.name), quoted(&partition.parent));
     // A partition needs its parent's exact types and constraints, which a table that untorn has created lacks.
@@ -192,7 +219,7 @@ fn detached(server: &Server, table: &TableDefinition, held: &HeldTable, parent: 
         let (here, column, wanted) = (held.layout.types.get(column), quote(column), &wanted.sql);
         match here {
             Some(here) if here.sql == *wanted => {}
-            Some(_) => sql.push(alter_type(&name, &column, &wanted)),
+            Some(here) => sql.push(alter_type(&name, (&column, &here.sql), wanted)),
             None => sql.push(format!("ALTER TABLE {name} ADD COLUMN {column} {wanted};")),
         }
     }
@@ -202,4 +229,18 @@ fn detached(server: &Server, table: &TableDefinition, held: &HeldTable, parent: 
     let message =
         format!("table {name} is a partition of {whole} at the source and not here, so {whole} lacks its rows");
     Some(server.problem(Kind::PartitionDetached, message).of_table(&table.name).with_sql(sql))
+}
+
+/// A table that is a partition only here. A partitioned table that no source has is the replica's own business.
+fn attached(server: &Server, table: &str, held: &HeldTable, partitions: &Partitions<'_>) -> Option<Problem> {
+    let parent = held.parent.as_deref()?;
+    let is_at_source = partitions.range((parent, "")..).next().is_some_and(|(found, _)| *found == parent);
+    if !is_at_source || partitions.contains(&(parent, table)) {
+        return None;
+    }
+    let (name, whole) = (quoted(table), quoted(parent));
+    let message =
+        format!("table {name} is a partition of {whole} here and not at the source, so {whole} has too many rows");
+    let sql = format!("ALTER TABLE {whole} DETACH PARTITION {name};");
+    Some(server.problem(Kind::PartitionAttached, message).of_table(table).with_sql(sql))
 }

@@ -11,7 +11,7 @@ use crate::limits::PAGE_BYTES;
 use crate::problem::Kind;
 use crate::record::{Cell, HybridTime, LogPosition, Row, SourceTabletId, TableId, TableSchema, table_name};
 use crate::tablet::postgres::checks::remedy::not_empty;
-use crate::tablet::postgres::error::{ReplicaError, StatementError};
+use crate::tablet::postgres::error::{RefusedCopy, ReplicaError, StatementError};
 use crate::tablet::postgres::rows::copy_form;
 use crate::tablet::postgres::rows::narrow_columns;
 use crate::tablet::postgres::sessions::all_servers::Sessions;
@@ -19,13 +19,14 @@ use crate::tablet::postgres::sessions::session::ReplicaSession;
 use crate::tablet::postgres::sessions::take_over::{Owner, ProgressRow};
 use crate::tablet::postgres::state::PostgresTablet;
 use crate::tablet::postgres::state::table_parts::seen_tables;
+use crate::tablet::postgres::statements::change::PutMode;
 use crate::tablet::postgres::tables::find::MissingPolicy;
 use crate::tablet::postgres::tables::shape::{TableShape, newest};
+use crate::tablet::postgres::tables::types::is_missing_label;
 use crate::tablet::store::Store;
 use crate::tablet::{ReadRequest, TabletError};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 impl<S: Store> PostgresTablet<S> {
     /// Carries every row that is seen here at a position to the server, and moves that there.
@@ -44,7 +45,7 @@ impl<S: Store> PostgresTablet<S> {
         let schemas: BTreeMap<TableId, TableSchema> =
             self.staging.learned().await?.into_iter().map(|schema| (schema.table, schema)).collect();
         for table in self.checked_last(session, schemas.values().map(|schema| (schema, schema.table))).await? {
-            self.carry_rows(session, table, to, None, missing).await?;
+            self.carry_rows(session, table, to, None, missing, PutMode::Merge).await?;
             // One without rows was not looked for.
             let is_wanted =
                 seen.contains(&table) && schemas.get(&table).is_some_and(|schema| !schema.columns.is_empty());
@@ -82,6 +83,7 @@ impl<S: Store> PostgresTablet<S> {
         position: LogPosition,
         only: Option<SourceTabletId>,
         missing: MissingPolicy,
+        puts: PutMode,
     ) -> Result<(), ReplicaError> {
         let at = ReadPoint { position, time: HybridTime::MAX };
         let (mut after, mut begun) = (None, false);
@@ -103,9 +105,14 @@ impl<S: Store> PostgresTablet<S> {
                         at.note_writers(&shape, &of_it().map(|(seen, _)| seen.stream).collect(), false).await?;
                     }
                     let here = of_it().filter(|(seen, _)| shape.sharding.of(&seen.key.0) == shard);
+                    if puts == PutMode::Replace {
+                        at.free_keys(&shape, here.clone().map(|(seen, _)| &seen.key)).await?;
+                    }
                     let copied = at.copy_rows(&shape, here.map(|(_, row)| row)).await;
-                    if let Err(refusal) = copied {
-                        return Err(ReplicaError::Copy(Arc::clone(&shape), refusal.failure));
+                    if let Err(StatementError { failure, .. }) = copied {
+                        let rows = of_it().map(|(_, row)| row).filter(|_| is_missing_label(&failure));
+                        let values = values_of_own_types(&shape, rows);
+                        return Err(ReplicaError::Copy(Box::new(RefusedCopy { shape, failure, values })));
                     }
                 }
             }
@@ -172,6 +179,18 @@ impl ReplicaSession {
         self.sql.finish_copy(&mut copy).await.map_err(refused)?;
         Ok(())
     }
+}
+
+/// The distinct values of the columns whose types are not built in, each with its type.
+fn values_of_own_types<'a>(shape: &TableShape, rows: impl Iterator<Item = &'a Row>) -> (Vec<String>, Vec<String>) {
+    let cells = rows.flat_map(|row| shape.columns.iter().zip(&row.cells));
+    let values = cells.filter_map(|((_, of), cell)| match cell {
+        Cell::Text(text) if !of.starts_with("pg_catalog.") => {
+            Some((of.clone(), String::from_utf8(text.to_vec()).ok()?))
+        }
+        _ => None,
+    });
+    values.collect::<BTreeSet<_>>().into_iter().unzip()
 }
 
 /// A row in COPY's text form.

@@ -13,7 +13,8 @@
 //!
 //! The server does not say which rows came from which stream (`untorn.writers` only says which streams wrote to a table).
 //! So what is seen of a table is replaced as a whole: the transaction leader shows the copies of all of its parts at one position.
-//! The rows of a part that is seen for the first time are added, and a row that is there already is refused.
+//! The rows of a part that is seen for the first time are added, and a row that is there already is refused. Where two parts
+//! that replace a table have the same key, the later row stays, and the overlap is noted.
 
 use crate::coordinator::{Decided, Work};
 use crate::record::{LogPosition, SourceTabletId};
@@ -22,6 +23,7 @@ use crate::tablet::postgres::error::{ReplicaError, StatementError};
 use crate::tablet::postgres::sessions::all_servers::Sessions;
 use crate::tablet::postgres::state::table_parts::{PartSwitch, TableParts};
 use crate::tablet::postgres::state::{PostgresTablet, ServerState};
+use crate::tablet::postgres::statements::change::PutMode;
 use crate::tablet::postgres::tables::find::MissingPolicy;
 use crate::tablet::postgres::tables::shape::newest;
 use crate::tablet::store::Store;
@@ -54,7 +56,12 @@ impl<S: Store> PostgresTablet<S> {
 
     /// Puts copies in their place, with the transaction that is open. Rows of parts whose turn is still to come are as good as
     /// hidden: the first copy of a table takes them away.
-    pub(crate) async fn show(&self, session: &mut Sessions, mut parts: Vec<PartSwitch>) -> Result<(), ReplicaError> {
+    pub(crate) async fn show(
+        &self,
+        session: &mut Sessions,
+        mut parts: Vec<PartSwitch>,
+        puts: PutMode,
+    ) -> Result<(), ReplicaError> {
         let mut hidden = TableParts::clone(&self.incomplete.hidden());
         parts.retain(|part| part.shown);
         if !parts.is_empty() {
@@ -70,19 +77,26 @@ impl<S: Store> PostgresTablet<S> {
         {
             parts = self.checked_last(session, known.into_iter()).await?;
         }
+        // Tables whose rows all come with this transaction, so that nobody could delete one that is in the way.
+        let mut replaced = BTreeSet::new();
         for part in parts {
-            self.show_part(session, part, &hidden).await?;
+            let puts = if replaced.contains(&part.table) { puts } else { PutMode::Merge };
+            if self.show_part(session, part, &hidden, puts).await? {
+                replaced.insert(part.table);
+            }
             hidden.remove(&(part.table, part.stream));
         }
         Ok(())
     }
 
+    /// Returns whether the table has no other rows than this part's.
     async fn show_part(
         &self,
         session: &mut Sessions,
         part: PartSwitch,
         hidden: &TableParts,
-    ) -> Result<(), ReplicaError> {
+        puts: PutMode,
+    ) -> Result<bool, ReplicaError> {
         let PartSwitch { position, table, stream, .. } = part;
         let is_shared = |writers: &[SourceTabletId]| {
             writers.iter().any(|other| *other != stream && !hidden.contains(&(table, *other)))
@@ -96,12 +110,12 @@ impl<S: Store> PostgresTablet<S> {
         if !self.shapes().keys().any(|(known, _)| *known == table) {
             if !self.staging.learned().await?.iter().any(|schema| schema.table == table) {
                 // Nobody has ever described it here: it has no rows.
-                return Ok(());
+                return Ok(!stays);
             }
             self.find_shapes(session, &[(table, 0)], missing).await?;
         }
         let shapes = self.shapes();
-        let Some(shape) = newest(&shapes, table) else { return Ok(()) };
+        let Some(shape) = newest(&shapes, table) else { return Ok(!stays) };
         for &server in shape.sharding.servers() {
             let at = session.at(server);
             let writers = at.all_writers_of(table).await?;
@@ -116,6 +130,7 @@ impl<S: Store> PostgresTablet<S> {
             at.note_writers(shape, &BTreeSet::from([stream]), false).await?;
         }
         // Whatever its entry decided, before or after it showed the copy, becomes visible with it.
-        self.carry_rows(session, table, position, Some(stream), missing).await
+        self.carry_rows(session, table, position, Some(stream), missing, puts).await?;
+        Ok(!stays)
     }
 }

@@ -167,6 +167,16 @@ impl ColumnarRows {
         Some(keys.with_values())
     }
 
+    /// Keys that the server should lack; `None` if there are none, or the table has no key.
+    #[must_use]
+    pub fn of_inserted_keys<'a>(shape: &Arc<TableShape>, mut keys: impl Iterator<Item = &'a Key>) -> Option<Self> {
+        let shapes = ShapeCache::default();
+        let mut builder = ChangesBuilder::new(&shapes, shape.schema.table, shape);
+        shape.key.first()?;
+        keys.try_for_each(|key| builder.delete(&key.0, true)).ok()?;
+        builder.deletes.map(Self::with_values)
+    }
+
     /// The moved rows, once they are complete.
     #[must_use]
     pub fn of_moved(shape: &Arc<TableShape>, rows: &[MovedRow]) -> Option<Self> {

@@ -5,7 +5,7 @@
 //! transaction, and stays there until a copy replaces the table.
 
 use super::change::not_locked;
-use super::sql::{parameters, present};
+use super::sql::{delete, parameters, present};
 use crate::postgres::Failure;
 use crate::problem::{Kind, Problem};
 use crate::record::Key;
@@ -15,6 +15,7 @@ use crate::tablet::postgres::sessions::all_servers::Sessions;
 use crate::tablet::postgres::sessions::session::ReplicaSession;
 use crate::tablet::postgres::tables::shape::TableShape;
 use crate::tablet::schema::TableProblems;
+use std::sync::Arc;
 
 impl ReplicaSession {
     /// Looks for the keys that a source has inserted. Call it before these rows are written.
@@ -34,6 +35,17 @@ impl ReplicaSession {
             Some(key) => self.note_overlap(shape, &key).await,
             None => Ok(()),
         }
+    }
+
+    /// Deletes the rows that another server's copy has put under these keys, and notes that there were any.
+    pub(crate) async fn free_keys<'a>(
+        &mut self,
+        shape: &Arc<TableShape>,
+        keys: impl Iterator<Item = &'a Key>,
+    ) -> Result<(), StatementError> {
+        let Some(keys) = ColumnarRows::of_inserted_keys(shape, keys).filter(|_| !shape.at_citus) else { return Ok(()) };
+        self.check_inserted_keys(&keys).await?;
+        self.run(&delete(&keys), &parameters(&keys, keys.places())).await.map(drop)
     }
 
     /// A source has inserted a key that the table had already.

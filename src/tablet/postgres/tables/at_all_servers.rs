@@ -85,7 +85,7 @@ impl Sessions {
                     "column {name} of table {table} is of type {here}, and of type {there} at {other}: a sharded table has the \
                      same types at each server"
                 );
-                let sql = alter_type(&table, &name, &there);
+                let sql = alter_type(table, (name, here), there);
                 return Err(ShapeError::Lacks(label.problem(Kind::ColumnType, message).with_sql(sql)));
             }
             shape.other_unique |= found.other_unique;

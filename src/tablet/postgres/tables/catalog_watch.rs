@@ -10,7 +10,10 @@ use crate::tablet::postgres::error::problem;
 use std::collections::BTreeMap;
 
 const TABLES: &str = "
-    SELECT c.oid, n.nspname::text, c.relname::text, c.relkind = 'p', c.relispartition,
+    SELECT c.oid, n.nspname::text, c.relname::text, c.relkind = 'p',
+           (SELECT ARRAY[s.nspname::text, p.relname::text] FROM pg_catalog.pg_inherits
+            JOIN pg_catalog.pg_class p ON p.oid = inhparent JOIN pg_catalog.pg_namespace s ON s.oid = p.relnamespace
+            WHERE c.relispartition AND inhrelid = c.oid),
            ARRAY(SELECT pg_catalog.format('ALTER COLUMN %I SET NOT NULL', attname) FROM pg_catalog.pg_attribute
                  WHERE c.relkind = 'p' AND attrelid = c.oid AND attnum > 0 AND attnotnull AND NOT attisdropped
                  UNION ALL
@@ -27,7 +30,8 @@ const TABLES: &str = "
 pub(crate) struct HeldTable {
     pub(crate) layout: Layout,
     pub(crate) is_partitioned: bool,
-    pub(crate) is_partition: bool,
+    /// The table that it is a partition of.
+    pub(crate) parent: Option<String>,
     /// What `ALTER TABLE` must do to a table before it can become a partition of this one.
     pub(crate) inherited: Vec<String>,
 }
@@ -85,14 +89,15 @@ impl CatalogWatch {
         let held = tables.iter().map(|row| {
             let (names, numbers, xmins): (Vec<String>, Vec<i16>, Vec<i64>) = (row.get(7), row.get(8), row.get(9));
             let attributes = numbers.into_iter().zip(xmins).map(|(number, xmin)| Attribute { number, xmin });
+            let parent =
+                row.get::<_, Option<Vec<&str>>>(4).and_then(|name| Some(table_name(name.first()?, name.get(1)?)));
             let layout = Layout {
                 oid: row.get(0),
                 file: row.get(6),
                 types: types.remove(&row.get(0)).unwrap_or_default(),
                 columns: names.into_iter().zip(attributes).collect(),
             };
-            let table =
-                HeldTable { layout, is_partitioned: row.get(3), is_partition: row.get(4), inherited: row.get(5) };
+            let table = HeldTable { layout, is_partitioned: row.get(3), parent, inherited: row.get(5) };
             (table_name(row.get(1), row.get(2)), table)
         });
         self.tables = held.collect();

@@ -252,7 +252,7 @@ fn check_key_column(column: &Column, quoted: &str, table: &CatalogTable) -> Resu
             "table {quoted} has {held} in its key column {name} and the source has {}, whose values it may not keep apart",
             column.type_name
         );
-        let sql = alter_type(&quoted, &name, &wanted);
+        let sql = alter_type(quoted, (&name, held), &wanted);
         return Err(lacks(Kind::ColumnType, message, sql));
     }
     Ok(())

@@ -26,7 +26,12 @@ pub(crate) fn type_in_sql(name: &str) -> String {
     quote(name)
 }
 
-/// The statement that gives a column another type, by way of its text. All three are as SQL takes them.
-pub(crate) fn alter_type(table: &str, column: &str, to: &str) -> String {
-    format!("ALTER TABLE {table} ALTER COLUMN {column} TYPE {to} USING {column}::text::{to};")
+/// The statement that gives a column, which is of type `from`, another type. All but that one are as SQL takes them.
+pub(crate) fn alter_type(table: &str, (column, from): (&str, &str), to: &str) -> String {
+    // Every type has a text, but that of these has an exponent or a currency sign.
+    let is_decorated = ["real", "double precision", "float4", "float8", "money"].contains(&from);
+    let exact = ["smallint", "integer", "bigint", "int2", "int4", "int8", "numeric"];
+    let is_exact = to.trim_matches('"').split('(').next().is_some_and(|name| exact.contains(&name));
+    let via = if is_decorated && is_exact { "numeric" } else { "text" };
+    format!("ALTER TABLE {table} ALTER COLUMN {column} TYPE {to} USING {column}::{via}::{to};")
 }

@@ -2,6 +2,7 @@
 //! has its rows refused, so it is named with the SQL that adds it.
 
 use crate::postgres::{Failure, Sql, Target};
+use crate::problem::Problem;
 use crate::tablet::postgres::error::tablet_error;
 use crate::tablet::postgres::sessions::session::ReplicaSession;
 use std::collections::BTreeMap;
@@ -72,16 +73,25 @@ pub(crate) fn lacks(type_name: &str, source: &Types, server: &Types) -> Option<(
     (!missing.is_empty()).then(|| (text, sql.join("\n"), wanted.composite))
 }
 
+pub(crate) fn is_missing_label(failure: &Failure) -> bool {
+    failure.origin.routine == "enum_in"
+}
+
 impl ReplicaSession {
-    /// The SQL that adds the labels that these values have and their enums lack.
-    pub(crate) async fn lacks_labels(&mut self, (types, texts): (Vec<String>, Vec<String>)) -> Result<String, Failure> {
+    /// Gives the problem the SQL that adds the labels that these values have and their enums lack.
+    pub(crate) async fn advise_labels(
+        &mut self,
+        problem: Problem,
+        (types, texts): (Vec<String>, Vec<String>),
+    ) -> Result<Problem, Failure> {
         let lacks = "SELECT DISTINCT pg_catalog.format('ALTER TYPE %s ADD VALUE %L;', v.type, v.text)
                      FROM ROWS FROM (pg_catalog.unnest($1::text[]), pg_catalog.unnest($2::text[])) AS v (type, text)
                      JOIN pg_catalog.pg_type t ON t.oid = pg_catalog.to_regtype(v.type) AND t.typtype = 'e'
                      WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_enum e WHERE e.enumtypid = t.oid AND e.enumlabel = v.text)
                      ORDER BY 1";
         let found = self.query(lacks, &[&types, &texts]).await?;
-        Ok(found.iter().map(|row| row.get::<_, String>(0)).collect::<Vec<_>>().join("\n"))
+        let remedy = "the source's type has labels that are missing here (if it renamed them, rename them here, too)";
+        Ok(problem.with_remedy(remedy).with_sql(found.iter().map(|row| row.get(0)).collect::<Vec<&str>>().join("\n")))
     }
 }
 
