@@ -62,6 +62,16 @@ async fn the_replica_role_may_not_write() {
     site.at_source("UPDATE shop.items SET size = 'small'").await;
     site.fix("replica-privilege", "shop.items").await;
 
+    // The table is still missing, in a schema that the role may not use.
+    site.at_replica("CREATE SCHEMA depot").await;
+    site.at_source(
+        "CREATE SCHEMA depot; CREATE TABLE depot.bins (id int PRIMARY KEY); INSERT INTO depot.bins VALUES (1)",
+    )
+    .await;
+    let trouble = site.trouble("replica-privilege", Some("depot.bins")).await;
+    site.follow(&trouble).await;
+    site.fix("table-missing", "depot.bins").await;
+
     // The server names the table in its message only, and the remedy is the role's.
     site.at_replica("ALTER TABLE shop.items ENABLE ROW LEVEL SECURITY").await;
     site.at_source("UPDATE shop.items SET n = 1").await;

@@ -119,9 +119,10 @@ pub(crate) async fn advise_grants(sql: &mut Sql, problem: Problem, tables: &[Str
     let query = "
         WITH t AS (SELECT c.oid, n.oid AS schema, n.nspname, c.relname
                    FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-                   WHERE n.nspname || '.' || c.relname = ANY ($1))
-        SELECT pg_catalog.format('GRANT USAGE ON SCHEMA %I TO %I;', nspname, current_user), nspname || '.' || relname FROM t
-        WHERE NOT pg_catalog.has_schema_privilege(schema, 'USAGE')
+                   WHERE n.nspname || '.' || c.relname = ANY ($1::text[]))
+        SELECT pg_catalog.format('GRANT USAGE ON SCHEMA %I TO %I;', nspname, current_user), name
+        FROM pg_catalog.pg_namespace n, pg_catalog.unnest($1::text[]) name
+        WHERE pg_catalog.starts_with(name, nspname || '.') AND NOT pg_catalog.has_schema_privilege(n.oid, 'USAGE')
         UNION SELECT pg_catalog.format('GRANT USAGE ON SCHEMA %s TO %I;', typnamespace::regnamespace, current_user), nspname || '.' || relname
         FROM t JOIN pg_catalog.pg_attribute ON attrelid = t.oid JOIN pg_catalog.pg_type y ON y.oid = atttypid
         WHERE NOT pg_catalog.has_schema_privilege(typnamespace, 'USAGE') AND typnamespace <> schema

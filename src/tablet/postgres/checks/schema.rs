@@ -26,11 +26,11 @@ type Partitions<'a> = BTreeSet<(&'a str, &'a str)>;
 impl<S: Store> ReplicaSchema for PostgresTablet<S> {
     async fn refresh(&self) -> Result<bool, Problem> {
         // Only a new session of the applier's finds out whether the server still has what was applied.
-        if let Ok(mut server) = self.server.try_lock()
-            && let Some(session) = server.session.as_mut()
-            && !session.are_alive()
-        {
-            return Err(session.label().problem(Kind::ReplicaUnavailable, "the connection was lost"));
+        if let Ok(mut server) = self.server.try_lock() {
+            server.session.take_if(|session| !session.are_alive());
+            if server.progress.started && server.session.is_none() {
+                return Err(Problem::new(Kind::ReplicaUnavailable, "the connection to the replica was lost"));
+            }
         }
         let mut has_changed = false;
         for catalog in self.catalogs.lock().await.iter_mut() {
@@ -194,7 +194,8 @@ fn rounds(server: &Server, table: &TableDefinition, held: &HeldTable) -> Option<
     let altered = quoted(altered);
     for ColumnDefinition { column, exact, .. } in rounding(table, &held.layout.types) {
         let (name, here, wanted) = (quote(&column.name), &held.layout.types.get(&column.name)?.sql, &exact.sql);
-        if here == wanted {
+        // The source writes every schema, and the replica none that is in its search_path.
+        if here == wanted || Some(&**here) == wanted.strip_prefix("public.") {
             // A domain or composite type must be changed itself.
             columns.push(format!("type {here} of column {name} of table {altered} is defined otherwise at the source"));
         } else {
