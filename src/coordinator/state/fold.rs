@@ -86,12 +86,14 @@ impl State {
             }
             Item::Copy { stream, table, state } => self.fold_copy(*stream, table, *state),
             Item::CopyAsked { stream, table, after } => {
-                self.incidents.end(*stream, table, |event| *event != TableEvent::Restricted);
+                self.incidents.end(*stream, table, |event| matches!(event, TableEvent::Skipped(_)));
                 if let Some(copy) = self.table_copy_mut(*stream, table) {
                     (copy.state, copy.after) = (CopyState::Pending, *after);
                 }
             }
             Item::Published { stream, table } => {
+                // Not when a copy is asked for: a stream that is behind does that for a table that has left since.
+                self.incidents.end(*stream, &table.name, |event| *event == TableEvent::Left);
                 if let Some(copy) = self.table_copy_mut(*stream, &table.name) {
                     copy.published = table.clone();
                 }

@@ -40,6 +40,26 @@ async fn a_table_leaves_the_publication(replica: Replica) {
     site.green("it stays accepted").await;
 }
 
+/// The publication is read before the stream comes to the table's last change.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_leaves_the_publication_behind_a_backlog() {
+    let mut site = Site::new(Setup::new(Replica::Embedded)).await;
+    site.at_source("CREATE TABLE bills (id int PRIMARY KEY); CREATE TABLE bulk (id int PRIMARY KEY)").await;
+    site.at_source("CREATE PUBLICATION untorn FOR TABLE bills, bulk").await;
+    site.start();
+    site.green("the first copy").await;
+
+    site.stop();
+    site.at_source("INSERT INTO bulk SELECT generate_series(1, 50000)").await;
+    site.at_source("TRUNCATE bulk; INSERT INTO bills VALUES (1)").await;
+    site.at_source("ALTER PUBLICATION untorn DROP TABLE bills").await;
+    site.start();
+    site.trouble("table-unpublished", Some("public.bills")).await;
+    let waited = site.daemon.ask(&["status", "--wait", "--timeout", "10s"]);
+    assert_eq!(waited.status.code(), Some(1), "{waited:?}");
+    site.fix("table-unpublished", "public.bills").await;
+}
+
 on_both_replicas!(the_publication_is_restricted_to_inserts);
 async fn the_publication_is_restricted_to_inserts(replica: Replica) {
     let mut site = Site::new(Setup::new(replica)).await;
