@@ -26,7 +26,7 @@ pub trait SourceTables: Send + Sync {
     /// The last answer of [`Self::definitions`] or [`super::Source::publication`], without asking the server.
     fn last_definitions(&self) -> Option<Arc<[TableDefinition]>>;
 
-    /// How long ago the stream last brought a table with other columns than those definitions have.
+    /// How long ago a table was last seen with changed columns, in the stream or in those definitions.
     fn altered_ago(&self) -> Option<Duration>;
 
     /// What has become of these tables, which have left the publication.

@@ -1,5 +1,5 @@
-//! A stream may bring rows of an altered table before the publication is read again. From then on the last comparison with
-//! the replica proves nothing: a column there may already have rounded those rows.
+//! Notices that a table's columns have changed, in the stream or in the publication, whichever is first. From then on the
+//! last comparison with the replica proves nothing: a column there may already have rounded the new rows.
 
 use super::relation::Relation;
 use parking_lot::Mutex;
@@ -24,21 +24,67 @@ fn columns(table: &Relation) -> Columns {
     table.columns.iter().map(|column| (column.name.clone(), column.type_id, column.modifier)).collect()
 }
 
+impl State {
+    fn compare(&mut self, table: &Relation) {
+        if self.tables.get(&table.id).is_some_and(|known| *known != columns(table)) {
+            self.altered_at = Some(Instant::now());
+        }
+    }
+}
+
 impl ColumnWatch {
     pub fn note_published<'a>(&self, tables: impl Iterator<Item = &'a Relation>) {
-        self.0.lock().tables = tables.map(|table| (table.id, columns(table))).collect();
+        let mut state = self.0.lock();
+        let tables = tables.inspect(|table| state.compare(table)).map(|table| (table.id, columns(table))).collect();
+        state.tables = tables;
     }
 
     pub fn note_streamed(&self, table: &Relation) {
-        let mut state = self.0.lock();
-        if state.tables.get(&table.id).is_some_and(|published| *published != columns(table)) {
-            state.altered_at = Some(Instant::now());
-        }
+        self.0.lock().compare(table);
     }
 
-    /// How long ago the stream last described a table otherwise than the publication.
+    /// How long ago a table was last seen with changed columns.
     #[must_use]
     pub fn altered_ago(&self) -> Option<Duration> {
         self.0.lock().altered_at.map(|at| at.elapsed())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::relation::RelationColumn;
+    use super::*;
+    use crate::source::postgres::decoding::tuple::ReplicaIdentity;
+
+    fn table(modifier: i32) -> Relation {
+        let price =
+            RelationColumn { number: 1, filled: false, name: "price".into(), type_id: 1700, modifier, key: true };
+        Relation {
+            id: 16384,
+            namespace: "public".into(),
+            name: "items".into(),
+            letter: b'd',
+            identity: ReplicaIdentity::Key,
+            unreadable: None,
+            columns: vec![price],
+            later: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn a_change_is_noticed_by_the_stream_or_the_publication_alone() {
+        for is_streamed in [true, false] {
+            let watch = ColumnWatch::default();
+            watch.note_published([table(1)].iter());
+            watch.note_published([table(1)].iter());
+            watch.note_streamed(&table(1));
+            assert_eq!(watch.altered_ago(), None);
+            if is_streamed {
+                watch.note_streamed(&table(2));
+            } else {
+                watch.note_published([table(2)].iter());
+            }
+            assert!(watch.altered_ago().is_some(), "streamed: {is_streamed}");
+        }
     }
 }
