@@ -92,6 +92,30 @@ async fn a_promoted_standby_with_the_slot_goes_on_and_its_loss_stops_the_stream_
     until_replicated(&daemon, 7).await;
 }
 
+/// With a slow disk, the copier reads the publication before the puller has opened the stream.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_publication_of_an_old_primary_is_ignored_from_the_start() {
+    let (mut primary, mut standby, mut daemon) = pair().await;
+    primary.execute("CHECKPOINT").await;
+    until_received(&primary, &standby).await;
+    primary.stop();
+    standby.stop();
+    standby.take_over_slot(&primary, "shard_a");
+    promote(&mut standby).await;
+    standby.execute("CREATE TABLE later (id int PRIMARY KEY); INSERT INTO later VALUES (1)").await;
+    let later = || daemon.scan("public.later", "safe", "csv").ok().filter(|rows| rows.trim() == "1");
+    daemon.until("a table that only the new primary has", later).await;
+    daemon.kill();
+    standby.stop();
+    primary.start_server().await;
+    let slow_disk = "strace -D -f --seccomp-bpf -qqq -o /dev/null -e trace=fsync,fdatasync \
+                     -e inject=fsync,fdatasync:delay_enter=300ms";
+    daemon.start_under(&slow_disk.split(' ').map(str::to_owned).collect::<Vec<_>>());
+    assert!(until_stopped(&daemon).await.contains("an old primary answers"));
+    tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+    assert_eq!(daemon.scan("public.later", "latest", "csv").unwrap().trim(), "1");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_that_lacks_what_the_replica_has_is_refused_by_name() {
     let (mut primary, mut standby, daemon) = pair().await;

@@ -148,10 +148,8 @@ impl Puller {
     ) -> Result<SessionEnd, SessionError> {
         let holders = if self.has_rivals && making.is_none() { self.slot_holders().await } else { Vec::new() };
         let opened = Arc::new(self.take(held).await?);
-        if opened.commit_order == CommitOrder::CommonClock {
-            // The copier may ask for rows before the stream is open.
-            self.context.source.follows(&opened.resume.identity);
-        }
+        // The copier queries the source before the stream is open, and must not take an old primary's answers.
+        self.context.source.follows(&opened.resume.identity);
         // The leader has lifted a stored stop, and would store it again.
         if matches!(self.context.progress().state, StreamState::Stopped { cause } if cause.kind == Kind::SourceRewound)
         {
