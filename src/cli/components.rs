@@ -202,7 +202,7 @@ fn postgres_replica(
 ) -> Result<Tablets, CommandError> {
     let targets = replica.servers.iter().enumerate().map(|(i, server)| {
         let target = Target::parse(&server.name, server.url.expose(), server.password_file.clone());
-        target.map_err(|error| CommandError::Failed(format!("replica.tablets[{i}].url: {error}")))
+        target.map_err(|error| CommandError::Failed(format!("{}[{i}].url: {error}", replica.key)))
     });
     let servers = Servers::new(targets.collect::<Result<_, CommandError>>()?, replica.placement());
     let missing = replica::MissingPolicy {
