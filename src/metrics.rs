@@ -61,79 +61,79 @@ macro_rules! metrics {
 }
 
 metrics! {
-    STREAM_RECORDS = "untorn_stream_records_total", Counter, [STREAM], "Records received from a stream.";
-    STREAM_BYTES = "untorn_stream_bytes_total", Counter, [STREAM], "Bytes of records received from a stream.";
-    STREAM_BATCHES = "untorn_stream_batches_total", Counter, [STREAM], "Batches received from a stream.";
+    STREAM_RECORDS = "untorn_stream_records_total", Counter, [STREAM], "Records received.";
+    STREAM_BYTES = "untorn_stream_bytes_total", Counter, [STREAM], "Record bytes received.";
+    STREAM_BATCHES = "untorn_stream_batches_total", Counter, [STREAM], "Batches received.";
     STREAM_RECEIVED = "untorn_stream_received_position", Gauge, [STREAM],
-        "Position of the last record received: the LSN for PostgreSQL, the index for cdc.";
+        "Last position received: the LSN for PostgreSQL, the index for CDC.";
     STREAM_DURABLE = "untorn_stream_durable_position", Gauge, [STREAM],
-        "Position up to which records are durable at the replica and in the log.";
+        "Last position that is durable on the replica and in the transaction log.";
     STREAM_CHECKPOINTED = "untorn_stream_checkpointed_position", Gauge, [STREAM],
         "Position acknowledged to the source.";
     STREAM_IN_WORK = "untorn_stream_in_work_bytes", Gauge, [STREAM],
-        "Bytes received from a stream that are not yet durable at the replica and in the log.";
+        "Bytes received but not yet durable.";
     STREAM_LAG = "untorn_stream_lag_seconds", Gauge, [STREAM],
-        "Age, by wall clock, of the oldest invisible commit of a stream or of its last answer, whichever is greater.";
-    STREAM_STATE = "untorn_stream_state_info", Gauge, [STREAM, STATE], "1 for the state that a stream is in, else 0.";
-    STREAM_RECONNECTS = "untorn_stream_reconnects_total", Counter, [STREAM], "Times that a stream was opened again.";
-    STREAM_COPIED_ROWS = "untorn_stream_copied_rows_total", Counter, [STREAM], "Rows of the initial copy.";
-    STREAM_COPY_FAILING = "untorn_stream_copy_failing_info", Gauge, [STREAM], "1 while a table of a stream cannot be copied, else 0.";
+        "Age of the oldest invisible commit, oldest unread WAL or last response, whichever is greatest.";
+    STREAM_STATE = "untorn_stream_state_info", Gauge, [STREAM, STATE], "1 for the stream's current state, else 0.";
+    STREAM_RECONNECTS = "untorn_stream_reconnects_total", Counter, [STREAM], "Stream reconnections.";
+    STREAM_COPIED_ROWS = "untorn_stream_copied_rows_total", Counter, [STREAM], "Rows read by table copies.";
+    STREAM_COPY_FAILING = "untorn_stream_copy_failing_info", Gauge, [STREAM], "1 while a table copy is failing, else 0.";
     SOURCE_WAL_RETAINED = "untorn_source_wal_retained_bytes", Gauge, [STREAM],
-        "Bytes of WAL that the server keeps for the stream's slot.";
+        "Bytes of WAL retained by the stream's slot.";
     SOURCE_WAL_SAFE = "untorn_source_wal_safe_bytes", Gauge, [STREAM],
-        "Bytes of WAL that the server may write before the slot is lost; +Inf if only its disk limits it.";
+        "Bytes of WAL that can be written before the slot is lost; +Inf if only disk space limits it.";
     SOURCE_PREPARED_OLDEST = "untorn_source_prepared_oldest_seconds", Gauge, [STREAM],
-        "Age of the oldest transaction prepared on the server; 0 if there is none.";
-    TRANSACTIONS = "untorn_held_transactions", Gauge, [STATUS], "Transactions held, by status.";
+        "Age of the server's oldest prepared transaction; 0 if none.";
+    TRANSACTIONS = "untorn_held_transactions", Gauge, [STATUS], "Transactions being tracked, by status.";
     TRANSACTIONS_FINISHED = "untorn_finished_transactions_total", Counter, [STATUS],
         "Transactions applied or aborted.";
     OLDEST_WAITING = "untorn_oldest_waiting_seconds", Gauge, [], "Age of the oldest undecided transaction.";
     COMMIT_TO_VISIBLE = "untorn_commit_to_visible_seconds", Histogram, [],
-        "From the source's commit to its visibility at the replica.";
+        "Time from source commit to visibility on the replica.";
     WAITED = "untorn_transaction_waited_seconds_total", Counter, [CAUSE, STREAM],
-        "Seconds that transactions waited, by cause and the stream waited for.";
+        "Time that transactions waited, by cause and blocking stream.";
     MARKER_FAULTS = "untorn_marker_faults_total", Counter, [CAUSE],
-        "Faults by which readers may see a part of a marked transaction: given-up, late, twice, wrong or ignored.";
-    SAFE_TIME = "untorn_safe_time_seconds", Gauge, [], "Safe time, as seconds since the Unix epoch.";
-    SAFE_TIME_LAG = "untorn_safe_time_lag_seconds", Gauge, [], "How far safe time lies behind the wall clock.";
-    SAFE_TIME_HELD = "untorn_safe_time_held_info", Gauge, [STREAM], "1 for the stream that holds safe time back, else 0.";
-    LOG_APPENDS = "untorn_log_appends_total", Counter, [], "Appends to the transaction log that succeeded.";
+        "Errors that can expose part of a marked transaction: given-up, late, twice, wrong or ignored.";
+    SAFE_TIME = "untorn_safe_time_seconds", Gauge, [], "Safe time, as Unix time.";
+    SAFE_TIME_LAG = "untorn_safe_time_lag_seconds", Gauge, [], "Wall clock time minus safe time.";
+    SAFE_TIME_HELD = "untorn_safe_time_held_info", Gauge, [STREAM], "1 for the stream holding back safe time, else 0.";
+    LOG_APPENDS = "untorn_log_appends_total", Counter, [], "Successful transaction log appends.";
     LOG_CONFLICTS = "untorn_log_conflicts_total", Counter, [], "Appends that found another entry at their position.";
-    LOG_FENCED = "untorn_log_fenced_total", Counter, [], "Appends refused because a higher epoch is open.";
+    LOG_FENCED = "untorn_log_fenced_total", Counter, [], "Appends rejected because of a higher epoch.";
     LOG_INDETERMINATE = "untorn_log_indeterminate_total", Counter, [], "Appends whose outcome had to be read back.";
-    LOG_APPEND_SECONDS = "untorn_log_append_seconds", Histogram, [], "Duration of an append, including its sync to disk.";
-    PROVISIONAL_RECORDS = "untorn_provisional_records", Gauge, [TABLET], "Provisional records held.";
-    PROVISIONAL_BYTES = "untorn_provisional_records_bytes", Gauge, [TABLET], "Bytes of provisional records held.";
+    LOG_APPEND_SECONDS = "untorn_log_append_seconds", Histogram, [], "Append duration, including fsync.";
+    PROVISIONAL_RECORDS = "untorn_provisional_records", Gauge, [TABLET], "Provisional records stored.";
+    PROVISIONAL_BYTES = "untorn_provisional_records_bytes", Gauge, [TABLET], "Size of stored provisional records.";
     PROVISIONAL_OLDEST = "untorn_provisional_records_oldest_seconds", Gauge, [], "Age of the oldest provisional record.";
     LOCAL_TRANSACTIONS = "untorn_local_transactions_total", Counter, [STATUS],
-        "Transactions on tables of one's own, by their end: committed, conflict, expired or aborted.";
-    LOCAL_OPEN = "untorn_local_open_transactions", Gauge, [], "Local transactions that are open, those of the console included.";
-    LOCAL_WRITE_BYTES = "untorn_local_write_bytes", Gauge, [], "How much of `local.memory` their writes take.";
-    LOCAL_COMMIT_SECONDS = "untorn_local_commit_seconds", Histogram, [], "Duration of a local commit.";
+        "Local transactions by outcome: committed, conflict, expired or aborted.";
+    LOCAL_OPEN = "untorn_local_open_transactions", Gauge, [], "Open local transactions, including the console's.";
+    LOCAL_WRITE_BYTES = "untorn_local_write_bytes", Gauge, [], "Amount of `local.memory` in use.";
+    LOCAL_COMMIT_SECONDS = "untorn_local_commit_seconds", Histogram, [], "Local commit duration.";
     BUDGET = "untorn_memory_budget_bytes", Gauge, [], "The memory budget.";
-    BUDGET_USED = "untorn_memory_budget_used_bytes", Gauge, [], "How much of the memory budget is in use.";
+    BUDGET_USED = "untorn_memory_budget_used_bytes", Gauge, [], "Memory budget in use.";
     BUDGET_FREE = "untorn_memory_budget_free_bytes", Gauge, [],
-        "Bytes of the memory budget that any stream may still take beyond its own share; at 0 pulling waits.";
+        "Budget available to streams beyond their reserved shares; pulling pauses at 0.";
     CERTIFICATE_EXPIRY = "untorn_certificate_expiry_timestamp_seconds", Gauge, [CERTIFICATE],
-        "When the first certificate of a file expires, as seconds since the Unix epoch.";
+        "Earliest expiry among the certificates in a file, as Unix time.";
     REPLICATION_STATE = "untorn_replication_state", Gauge, [STATE],
-        "1 for the state that `untorn status` reports, else 0. Only `running` says that every table is right.";
-    TABLES = "untorn_tables", Gauge, [STREAM, STATE], "A source server's tables, by their state.";
-    PROBLEMS = "untorn_problems", Gauge, [KIND], "Problems that `untorn status` reports, by kind.";
+        "1 for the current replication state, else 0. Only `running` means that every table is healthy.";
+    TABLES = "untorn_tables", Gauge, [STREAM, STATE], "Tables in each state.";
+    PROBLEMS = "untorn_problems", Gauge, [KIND], "Problems reported by `untorn status`.";
     READY = "untorn_ready_info", Gauge, [], "1 when reads at safe time are served, else 0.";
-    ROLE_INFO = "untorn_role_info", Gauge, [ROLE], "1 for the role that this process has, else 0.";
-    EPOCH = "untorn_owner_epoch", Gauge, [], "The epoch of the transaction log's owner, as far as this process knows.";
-    LEADER_KNOWN = "untorn_leader_known_info", Gauge, [], "With a shared log: 1 while this daemon leads or hears a leader, else 0.";
+    ROLE_INFO = "untorn_role_info", Gauge, [ROLE], "1 for this process's role, else 0.";
+    EPOCH = "untorn_owner_epoch", Gauge, [], "Last known epoch of the transaction log's owner.";
+    LEADER_KNOWN = "untorn_leader_known_info", Gauge, [], "1 while this daemon leads or sees a leader, else 0 (shared transaction log).";
     LEADER_SINCE = "untorn_leader_since_timestamp_seconds", Gauge, [],
-        "With a shared log: when the leader took over, as seconds since the Unix epoch; 0 without a leader.";
-    STANDBYS = "untorn_eligible_standbys", Gauge, [], "With a shared log: daemons that would take over.";
-    TAKEOVERS = "untorn_takeovers_total", Counter, [], "Times that this daemon took a shared log over.";
-    CONSOLE_SESSIONS = "untorn_console_sessions", Gauge, [], "Sessions at the console, in all three protocols.";
+        "Unix time of the leader's takeover; 0 without a leader (shared transaction log).";
+    STANDBYS = "untorn_eligible_standbys", Gauge, [], "Daemons able to take over (shared transaction log).";
+    TAKEOVERS = "untorn_takeovers_total", Counter, [], "Takeovers by this daemon.";
+    CONSOLE_SESSIONS = "untorn_console_sessions", Gauge, [], "Console sessions across all protocols.";
     CONSOLE_STATEMENTS = "untorn_console_statements_total", Counter, [],
-        "Statements that the console has run, without those that begin and end transactions.";
-    CONSOLE_ERRORS = "untorn_console_errors_total", Counter, [], "Errors that the console's sessions were told.";
+        "Console statements executed, excluding those that begin or end transactions.";
+    CONSOLE_ERRORS = "untorn_console_errors_total", Counter, [], "Errors returned to console sessions.";
     CONSOLE_REFUSED = "untorn_console_refused_logins_total", Counter, [],
-        "Logins at the console with a wrong password, or without a role.";
+        "Console logins rejected for a wrong password or missing role.";
 }
 
 pub const KIND: &str = "kind";
