@@ -1,4 +1,4 @@
-//! Tells `untorn version` the commit: `UNTORN_REVISION` where that is set, as for the image, or else Git's.
+//! Determines the commit that `untorn version` prints: `UNTORN_REVISION` if it is set, as in the image build, otherwise Git's `HEAD`.
 
 use std::path::Path;
 use std::process::Command;
@@ -9,7 +9,7 @@ fn git(arguments: &[&str]) -> Option<String> {
 }
 
 fn commit() -> Option<String> {
-    // Sources that were unpacked inside another repository are not of its commit.
+    // If the sources were unpacked inside another repository, that repository's commit does not describe them.
     if !Path::new(".git").exists() {
         return None;
     }

@@ -1,12 +1,10 @@
-//! untorn keeps a replica universe in step with a source universe, across clusters, and never shows a torn transaction:
-//! a transaction that wrote to many tablets becomes visible on the replica whole, or not at all.
+//! untorn replicates a set of source servers into one replica and never exposes a torn transaction: a transaction that wrote to many tablets becomes visible on the replica atomically, or not at all.
 //!
-//! `docs/architecture.md` has the rules, the words, the modules in the order in which they use each other, and the way of one record.
+//! `docs/architecture.md` describes the rules, the terminology, the modules in dependency order, and the path of one record.
 //!
-//! [`admin`], [`mod@bench`], [`cli`] and [`demo`] belong to the feature `surfaces`, which the campaigns over the core do without:
-//! they are built sooner.
+//! [`admin`], [`mod@bench`], [`cli`] and [`demo`] belong to the `surfaces` feature. The test campaigns for the core disable it to build faster.
 
-// What only the surfaces use stands idle without them.
+// Code that only the `surfaces` modules use is dead without that feature.
 #![cfg_attr(not(feature = "surfaces"), allow(dead_code))]
 
 pub mod access;

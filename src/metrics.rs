@@ -1,8 +1,6 @@
-//! Every metric: its name, kind, labels and meaning, each once. Code that counts uses the consts, so that no name is
-//! spelled twice, and [`describe_all`] tells Prometheus what the table says.
+//! Defines every metric once: its name, kind, labels and description. Instrumented code uses the constants, so no name is spelled twice, and [`describe_all`] registers the descriptions with Prometheus.
 //!
-//! Labels are bounded: streams and tablets stand in the configuration, the rest are a few fixed words. A transaction's
-//! id is never a label.
+//! Label values are bounded: streams and tablets come from the configuration, and the rest are a few fixed words. A transaction ID is never a label value.
 
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
 use std::fmt::Write;
@@ -11,11 +9,11 @@ use std::fmt::Write;
 pub const STREAM: &str = "stream";
 /// The label of a replica tablet, by its name in the map.
 pub const TABLET: &str = "tablet";
-/// The label of a transaction's status, in small letters: `waiting_to_commit`.
+/// The label of a transaction's status, in lowercase: `waiting_to_commit`.
 pub const STATUS: &str = "status";
 /// The label of a stream's state: `copying`, `running`, `stopped`, `waiting`.
 pub const STATE: &str = "state";
-/// The label of what a transaction waits for: a cause of `explain`.
+/// The label of what a transaction waits for: one of the causes that `explain` reports.
 pub const CAUSE: &str = "cause";
 /// The label of the process's role: `leader`, `standby`.
 pub const ROLE: &str = "role";
@@ -26,30 +24,27 @@ pub const CERTIFICATE: &str = "certificate";
 /// The statuses in which a transaction is finished.
 const FINISHED: [&str; 2] = ["committed", "aborted"];
 
-/// The stream label of a safe time that no stream holds back.
-pub const HELD_BY_NOBODY: &str = "";
+/// The value of the stream label when no stream holds back safe time.
+pub const NO_STREAM: &str = "";
 
-/// What a metric's number does.
+/// A Prometheus metric type.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum MetricKind {
     Counter,
-    /// It is what it is now.
     Gauge,
-    /// It is a distribution.
     Histogram,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub struct Metric {
     pub name: &'static str,
-    /// What its number does.
     pub kind: MetricKind,
     pub labels: &'static [&'static str],
-    /// What it says, with its unit.
+    /// The description, including the unit.
     pub about: &'static str,
 }
 
-/// Makes a const of each name and one table of all, so that a metric cannot be named without being described.
+/// Defines a constant for each name and one table of all metrics, so that every metric has a description.
 macro_rules! metrics {
     ($($const:ident = $name:literal, $kind:ident, [$($label:ident),*], $about:literal;)*) => {
         $(#[doc = $about] pub const $const: &str = $name;)*
@@ -138,7 +133,7 @@ metrics! {
 
 pub const KIND: &str = "kind";
 
-/// The value of a gauge that cannot be refreshed. [`render`] leaves it out, so that nobody takes an old value for a new one.
+/// The value of a gauge that cannot be refreshed. [`render`] omits it, so that a stale value is not mistaken for a current one.
 pub const WITHDRAWN: f64 = f64::NAN;
 
 /// The metrics in Prometheus' text format.
@@ -147,11 +142,11 @@ pub fn render(handle: &PrometheusHandle) -> String {
     handle.render().split_inclusive('\n').filter(|line| !line.ends_with(" NaN\n")).collect()
 }
 
-/// Upper bounds, in seconds, of every histogram: from a fast barrier to a stream that was away for minutes.
+/// Upper bounds, in seconds, of every histogram's buckets: from a fast sync to a stream that was unreachable for minutes.
 const BUCKETS: [f64; 16] =
     [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 60.0, 600.0];
 
-/// Tells the recorder what every metric means.
+/// Registers every metric's description with the recorder.
 pub fn describe_all() {
     for metric in METRICS {
         match metric.kind {
@@ -162,8 +157,7 @@ pub fn describe_all() {
     }
 }
 
-/// A recorder with fixed buckets for every histogram. (Without buckets the exporter makes summaries, which cannot be
-/// added up over processes.)
+/// Builds a recorder with fixed buckets for every histogram. Without buckets the exporter produces summaries, which cannot be aggregated across processes.
 fn builder() -> Result<PrometheusBuilder, BuildError> {
     METRICS
         .iter()
@@ -173,44 +167,42 @@ fn builder() -> Result<PrometheusBuilder, BuildError> {
         })
 }
 
-/// Makes the process's recorder and describes every metric. Whoever holds the handle must call its `run_upkeep` now
-/// and then, or samples of histograms pile up; [`crate::admin::server::metrics`] does.
+/// Installs the process's recorder and describes every metric. The owner of the handle must call its `run_upkeep` periodically, or histogram samples accumulate; [`crate::admin::server::metrics`] does so.
 ///
 /// # Errors
-/// When a recorder was made before.
+/// A recorder is already installed.
 pub fn install() -> Result<PrometheusHandle, BuildError> {
     let recorder = builder()?.build_recorder();
     let handle = recorder.handle();
     ::metrics::set_global_recorder(recorder)?;
     describe_all();
-    begin(&[]);
+    init_counters(&[]);
     for status in FINISHED {
-        begin_counter(TRANSACTIONS_FINISHED, &[(STATUS, status)]);
+        init_counter(TRANSACTIONS_FINISHED, &[(STATUS, status)]);
     }
     for status in ["committed", "conflict", "expired", "aborted"] {
-        begin_counter(LOCAL_TRANSACTIONS, &[(STATUS, status)]);
+        init_counter(LOCAL_TRANSACTIONS, &[(STATUS, status)]);
     }
-    for fault in crate::coordinator::MarkerFault::ALL {
-        begin_counter(MARKER_FAULTS, &[(CAUSE, &fault.to_string())]);
+    for cause in crate::coordinator::MarkerError::ALL {
+        init_counter(MARKER_FAULTS, &[(CAUSE, &cause.to_string())]);
     }
     Ok(handle)
 }
 
-/// Shows a stream's counters from the start.
-pub fn begin_stream(name: &str) {
-    begin(&[(STREAM, name)]);
+/// Initializes a stream's counters to zero.
+pub fn init_stream(name: &str) {
+    init_counters(&[(STREAM, name)]);
 }
 
-/// Shows every counter with just these labels from the start. One that appeared with its first event would hide that
-/// event from `rate` and `increase`, which see only what is added to a number that was there before.
-fn begin(labels: &[(&'static str, &str)]) {
+/// Initializes every counter that has exactly these labels to zero. If a counter appeared only with its first event, `rate` and `increase` would miss that event, because they see only increments of an existing series.
+fn init_counters(labels: &[(&'static str, &str)]) {
     let names: Vec<_> = labels.iter().map(|(label, _)| *label).collect();
     for metric in METRICS.iter().filter(|metric| metric.kind == MetricKind::Counter && metric.labels == names) {
-        begin_counter(metric.name, labels);
+        init_counter(metric.name, labels);
     }
 }
 
-fn begin_counter(name: &'static str, labels: &[(&'static str, &str)]) {
+fn init_counter(name: &'static str, labels: &[(&'static str, &str)]) {
     let labels: Vec<_> =
         labels.iter().map(|(label, value)| ::metrics::Label::new(*label, (*value).to_owned())).collect();
     ::metrics::counter!(name, labels).increment(0);
@@ -262,11 +254,11 @@ mod tests {
     }
 
     #[test]
-    fn a_streams_counters_are_there_before_anything_happens() {
+    fn stream_counters_exist_before_the_first_event() {
         let recorder = builder().unwrap().build_recorder();
         ::metrics::with_local_recorder(&recorder, || {
-            begin(&[]);
-            begin_stream("a");
+            init_counters(&[]);
+            init_stream("a");
         });
         let rendered = recorder.handle().render();
         for counter in [
@@ -280,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn names_follow_the_rule() {
+    fn names_follow_the_naming_convention() {
         let mut names: Vec<_> = METRICS.iter().map(|metric| metric.name).collect();
         names.sort_unstable();
         names.dedup();

@@ -1,40 +1,39 @@
-//! Bugs that are put in on purpose, to prove that the simulator finds them: zero failures mean nothing until it does.
+//! Deliberate bugs that prove that the simulator can find bugs. Until it does, zero failures mean nothing.
 //!
-//! Each stands behind a switch that exists only in builds with the feature `planted-bugs`, which no product build has:
-//! there [`planted`] is `false` for the compiler, and nothing of a bug is left in the binary. `tests/prove bugs` turns
-//! them on one by one and counts the seeds until each is found.
+//! Each bug is behind a switch that exists only with the `planted-bugs` feature, which no production build enables. Without the feature, [`planted`] is a constant `false` and the bugs are compiled out. `tests/prove bugs` enables them one by one and counts the seeds needed to find each.
 //!
-//! Some mistakes that look worth planting change nothing that anybody can see, because another rule holds alone, too:
-//! a cut that does not ask for the first place of a stream (no PREPARE behind it lies inside), a log or a tablet that does
-//! not fence an old epoch (the position that every append and batch names refuses it), a tablet or a leader that would take
-//! a gap (a puller sends the next batch, and over one connection the next report, only in order), forgetting before the
-//! source was told (what comes again for a forgotten branch counts for nothing), and a Commit record that comes again below
-//! safe time (a source that keeps its promise sends none). Those rules have unit tests and scenarios of their own.
+//! Some bugs that seem worth planting have no observable effect, because another rule is sufficient by itself. These rules have their own unit tests and scenarios instead:
+//!
+//! - A cut that ignores a stream's first position: no PREPARE after it is inside the cut.
+//! - A log or tablet that does not fence an old epoch: the expected position in every append and batch rejects the call.
+//! - A tablet or leader that accepts a gap: a puller sends batches, and reports on one connection, only in order.
+//! - Garbage-collecting a transaction before its acknowledgment to the source: repeated records of such a branch are ignored.
+//! - A repeated Commit record below safe time: a correct source never sends one.
 
 #[cfg(feature = "planted-bugs")]
 mod mutant;
 #[cfg(feature = "planted-bugs")]
-pub use mutant::{mutant, mutant_where, mutate, shown};
+pub use mutant::{mutant, mutant_where, mutate, take_effective};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Bug {
-    /// The gate opens when one involved source tablet has not reported.
+    /// The commit gate opens although one involved source tablet has not reported.
     GateWithoutOne,
-    /// What the source aborted is decided to commit.
+    /// A transaction that the source aborted is decided as committed.
     AbortIsCommit,
-    /// A transaction that is decided may be decided again.
+    /// A decided transaction can be decided again.
     DecidedAgain,
-    /// Safe time is the largest of all streams' instead of the smallest.
+    /// Safe time is the maximum over all streams instead of the minimum.
     SafeTimeIsLargest,
-    /// Safe time forgets streams that have not said anything yet.
+    /// Safe time ignores streams that have not reported anything yet.
     SafeTimeWithoutSilent,
-    /// Safe time is shown before it is durable.
+    /// Safe time is visible before it is durable.
     SafeTimeBeforeDurable,
-    /// `latest` is a position that the log does not hold durably yet.
+    /// `latest` is a log position that is not durable yet.
     LatestBeforeDurable,
     /// Decisions go to the tablets before they are durable.
     AppliedBeforeDurable,
-    /// Nobody waits for discovery: the branches seen at the first COMMIT PREPARED count as all.
+    /// Discovery is skipped: the branches seen at the first COMMIT PREPARED count as the complete set.
     NoDiscovery,
     /// A discovery round proves commits that it may have missed.
     RoundProvesTooMuch,
@@ -42,151 +41,151 @@ pub enum Bug {
     RoundPassedByOne,
     /// A discovery round proves the commits at which its own positions were read.
     RoundProvesItself,
-    /// The cut does not look at PREPAREs.
+    /// The cut ignores PREPAREs.
     CutWithoutPrepares,
-    /// The start is over as soon as the fence is taken.
+    /// The start phase ends as soon as the start fence is taken.
     FenceAtOnce,
-    /// The start does not wait for what was prepared when the fence was taken.
+    /// The start phase does not wait for transactions that were prepared when the fence was taken.
     FenceWithoutPrepared,
     /// Readers are served before the first cut is decided.
     ReadersBeforeFirstCut,
-    /// Times are the source's, although its servers' clocks differ.
+    /// The source's timestamps are used although its servers' clocks differ.
     TimesOfServers,
-    /// Under `atomic` two writes of one key may be decided in the other order.
+    /// Under `atomic`, two writes of one key can be decided in reverse order.
     WritersReordered,
-    /// A PREPARE joins the newest use of its gid, whatever has ended.
+    /// A PREPARE joins the newest transaction with its gid, even one that has ended.
     GidJoinsAnyUse,
     /// A branch that was rolled back stays in its transaction.
     RolledBackBranchStays,
-    /// A report of a puller that was replaced is taken, whatever it follows.
+    /// A report from a replaced puller is accepted, whatever position it follows.
     StalePullerReports,
-    /// A transaction is forgotten when one tablet has applied it.
+    /// A transaction is garbage-collected as soon as one tablet has applied it.
     ForgottenWhenOneApplied,
-    /// After a restart nothing is applied that was decided before.
+    /// Decisions from before a restart are not applied after it.
     RestartAppliesNothing,
-    /// A snapshot does not hold what waits to be decided.
+    /// A snapshot omits undecided transactions.
     SnapshotWithoutUndecided,
-    /// A snapshot does not hold the commits that no discovery round proves yet.
+    /// A snapshot omits the commits that no discovery round has proved yet.
     SnapshotWithoutUnproved,
-    /// Answers are given before the log is durable.
+    /// Responses are sent before the log entry is durable.
     AnswerBeforeDurable,
-    /// The source is told to forget what the tablets have stored and the log has not.
+    /// A position is acknowledged to the source once the tablets have stored it, before the transaction log has.
     AcknowledgedWhenStored,
     /// A failed write to a tablet counts as stored.
     FailedWriteCounts,
-    /// An append whose outcome is not known counts as done.
+    /// An append with an unknown outcome counts as successful.
     UnknownAppendCounts,
-    /// The log takes any append, whoever sends it and whatever it expects.
+    /// The log accepts any append, regardless of its sender and its expected position.
     LogTakesAnyAppend,
-    /// Decisions are dropped once a tablet has heard them, durable or not.
+    /// Decisions are dropped once a tablet has received them, durably or not.
     DroppedWhenHeard,
-    /// A tablet that has heard less is taken to have heard all.
+    /// A tablet that has received only some decisions is assumed to have all of them.
     HeardIsAssumed,
-    /// A tablet moves its mark before it writes the data.
+    /// A tablet advances its watermark before it writes the data.
     MarkBeforeData,
-    /// A tablet takes a batch again that it holds.
+    /// A tablet accepts a batch that it has already stored.
     TabletTakesAgain,
-    /// A tablet answers before its barrier.
+    /// A tablet responds before it syncs.
     StoredBeforeBarrier,
-    /// A failed barrier is tried again and forgotten.
+    /// A failed sync is retried and the failure is ignored.
     FailedBarrierForgotten,
-    /// A tablet says that what it has only heard is durable.
+    /// A tablet reports decisions as durable that it has only received.
     HeardIsDurable,
     /// Provisional records are deleted before their versions are written.
     RecordsDeletedFirst,
-    /// The position heard is stored before the versions are.
+    /// The position of the received decisions is stored before their versions.
     HeardBeforeVersions,
     /// The version that was applied last wins, whatever its time.
     LastAppliedWins,
-    /// A delete takes another stream's row of the same key along.
+    /// A delete also removes another stream's row with the same key.
     DeleteBeatsWrite,
-    /// A truncation empties other streams' rows, too.
+    /// A truncation also removes other streams' rows.
     TruncatesAllStreams,
-    /// A read does not wait for the tablet to hear the log.
+    /// A read does not wait for the tablet to receive the decisions up to its read point.
     ReadDoesNotWait,
     /// A read sees versions of any position.
     ReadIgnoresPosition,
-    /// A cached page does not hear that one of its keys is written.
+    /// A cached page is not notified when one of its keys is written.
     PageMissesWrite,
-    /// It forgets that one of its keys has a version above its read point.
+    /// A cached page does not record that one of its keys has a version after its read point.
     PageMissesLaterVersion,
-    /// Versions are collected that readers still see.
+    /// Versions that readers can still see are garbage-collected.
     CollectsTooMuch,
-    /// What was aborted stays among the provisional records.
+    /// The provisional records of an aborted transaction are not deleted.
     AbortedStays,
-    /// Chunks of a sub-transaction that was rolled back count.
+    /// Chunks of a rolled-back subtransaction are applied.
     RolledBackChunksCount,
     /// A large transaction is stored although the tablet has lost chunks of it.
     LostChunksAreNotMissed,
-    /// A PREPARE that comes late is taken for a repetition.
+    /// A late PREPARE is mistaken for a duplicate.
     LatePrepareDropped,
-    /// A keepalive lets the server forget what stands before it and is not acknowledged.
+    /// A keepalive confirms its position to the server, although earlier changes are not acknowledged yet.
     KeepaliveConfirms,
     /// A TRUNCATE goes to the first tablet only.
     TruncateToOneTablet,
-    /// The third write of a branch is lost where it goes to the second tablet, and counted.
+    /// The third write of a branch is lost, but still counted, if it goes to the second tablet.
     SecondTabletsWritesLost,
-    /// A copy that was cut off counts as whole.
+    /// An interrupted copy counts as complete.
     CutOffCopyCounts,
-    /// An unchanged cell is filled with nothing.
+    /// An unchanged value is filled in as empty.
     UnchangedIsEmpty,
-    /// A copy is shown before what committed below its snapshot is decided.
+    /// A copy becomes visible before the transactions that committed before its snapshot are decided.
     CopyShownAtOnce,
-    /// What the stream brought above a copy's base does not count beside the copied rows.
+    /// Streamed changes after a copy's base time are ignored, leaving only the copied rows.
     CopiedRowsAlone,
-    /// What a copy's snapshot has counts above its rows once more.
+    /// Changes that a copy's snapshot already contains are applied again on top of its rows.
     CopiedTwice,
-    /// A row without a key that a crash interrupted the removal of stays removed, and the next one goes as well.
+    /// After a crash interrupts the removal of a keyless row, that row stays removed and the next one is removed too.
     RemovedTwice,
-    /// What is left of a run of provisional records is not written down: a restart brings back what was decided.
+    /// The remainder of a run of provisional records is not persisted, so a restart brings back decided records.
     DecidedComesBack,
-    /// A removal that finds no row yet is not owed to the copy that may bring it.
+    /// A removal that finds no row yet is not deferred for the copy that may contain the row.
     NothingIsOwed,
-    /// Rows without a key are looked for by what they hold, although a column is gone that they held.
+    /// Keyless rows are still looked up by their content after one of their columns was dropped.
     ContentForgotten,
-    /// The tablets do not hear that a copy has ended.
+    /// The tablets are not notified that a copy has finished.
     CopyEndUnheard,
-    /// Rows of an earlier copy count beside those of the one that is shown.
+    /// Rows of an earlier copy stay visible alongside those of the current one.
     OldCopyStays,
-    /// A tablet goes on showing the rows of a stream that left.
+    /// The rows of a stream that has left stay visible.
     LeftStreamStays,
-    /// A stream that joins is shown before what its streams carried is decided.
+    /// A joining stream becomes visible before the transactions that the streams have carried so far are decided.
     JoinShownAtOnce,
-    /// A stream that joins does not wait for what was prepared when its fence was taken.
+    /// A joining stream does not wait for transactions that were prepared when its fence was taken.
     JoinWithoutPrepared,
-    /// A local transaction may write what an open one has written.
+    /// A local transaction can write a key that another open one has written.
     SecondWriterGoesOn,
-    /// Or what was committed after its snapshot.
+    /// A local transaction can write a key that was committed after its snapshot.
     UpdateIsLost,
-    /// Or what was committed after its snapshot, and has left the leader's memory.
+    /// A local transaction can write a key that was committed after its snapshot and evicted from the leader's memory.
     ForgottenWritesUnchecked,
-    /// It is cancelled for a write that its snapshot shows.
+    /// A local transaction is aborted because of a write that is visible in its snapshot.
     ShownWriteConflicts,
-    /// It does not see what it wrote.
+    /// A local transaction does not see its own writes.
     OwnWritesUnseen,
-    /// It sees what was committed after its snapshot.
+    /// A local transaction sees commits after its snapshot.
     SnapshotMoves,
-    /// It reads before the tablet has applied what its snapshot shows.
+    /// A local transaction reads before the tablet has applied everything in its snapshot.
     LocalReadDoesNotWait,
-    /// It reads a cached row that was written again.
+    /// A local transaction reads a cached row that has been overwritten.
     CachedRowStays,
-    /// It commits before its provisional records are durable.
+    /// A local transaction commits before its provisional records are durable.
     LocalStoredBeforeBarrier,
-    /// It commits although a tablet has lost some of them.
+    /// A local transaction commits although a tablet has lost some of its provisional records.
     LostRecordsUnnoticed,
-    /// It is shown, and answered, before its decision is durable.
+    /// A local commit becomes visible, and is acknowledged, before its decision is durable.
     LocalShownBeforeDurable,
-    /// It stays open past its duration.
+    /// A local transaction stays open past its maximum duration.
     NeverExpires,
-    /// Its provisional records stay although it was aborted.
+    /// The provisional records of an aborted local transaction are not deleted.
     EndedRecordsStay,
-    /// One that committed long ago is said to be aborted.
+    /// A local transaction that committed long ago is reported as aborted.
     ForgottenIsAborted,
-    /// A new leader gives ids by its clock alone.
+    /// A new leader assigns IDs from its clock alone.
     IdsFollowClock,
-    /// Versions are collected that an open snapshot needs.
+    /// Versions that an open snapshot needs are garbage-collected.
     SnapshotCollected,
-    /// A row whose version was collected is read as absent.
+    /// A row whose version was garbage-collected is read as absent.
     CollectedIsAbsent,
 }
 
@@ -262,7 +261,7 @@ impl Bug {
         Self::JoinWithoutPrepared,
     ];
 
-    /// Those of tables of one's own, which `tests/prove local` looks for.
+    /// The bugs in local tables, which `tests/prove local` searches for.
     pub const LOCAL: &[Self] = &[
         Self::SecondWriterGoesOn,
         Self::UpdateIsLost,
@@ -289,14 +288,14 @@ thread_local! {
     static ON: std::cell::Cell<Option<Bug>> = const { std::cell::Cell::new(None) };
 }
 
-/// Whether the bug is turned on, on this thread.
+/// Whether the bug is enabled on this thread.
 #[cfg(feature = "planted-bugs")]
 #[must_use]
 pub fn planted(bug: Bug) -> bool {
     ON.get() == Some(bug)
 }
 
-/// Whether the bug is turned on: never, in this build.
+/// Whether the bug is enabled: never, in this build.
 #[cfg(not(feature = "planted-bugs"))]
 #[inline(always)]
 #[must_use]
@@ -304,7 +303,7 @@ pub const fn planted(_bug: Bug) -> bool {
     false
 }
 
-/// Turns one bug on for this thread, or all off.
+/// Enables one bug on this thread, or disables all.
 #[cfg(feature = "planted-bugs")]
 pub fn plant(bug: Option<Bug>) {
     ON.set(bug);

@@ -1,5 +1,4 @@
-//! What is wrong, where, and how to fix it. A [`Problem`] travels as fields from where it is found to `untorn status`, and
-//! becomes text only for output. Code decides by its [`Kind`], never by its words.
+//! What is wrong, where, and how to fix it. A [`Problem`] is passed as structured fields from where it is detected to `untorn status`, and is formatted only for output. Code branches on its [`Kind`], never on its message.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -11,7 +10,7 @@ macro_rules! kinds {
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Default, Serialize, Deserialize)]
         pub enum Kind {
             $($(#[$doc])* #[serde(rename = $name)] $kind,)*
-            /// Also a kind that only a newer version knows.
+            /// Any other problem, including a kind that only a newer version knows.
             #[default]
             #[serde(rename = "other", other)]
             Other,
@@ -37,7 +36,7 @@ kinds! {
     SourceUnavailable = "source-unavailable",
     /// The source's certificate is not accepted.
     SourceCertificate = "source-certificate",
-    /// An error of the source that has no kind of its own.
+    /// A source error that has no more specific kind.
     SourceError = "source-error",
     SourcePrivilege = "source-privilege",
     /// The source holds its changes back until a standby has them.
@@ -53,10 +52,10 @@ kinds! {
     PublicationMissing = "publication-missing",
     /// The publication sends fewer kinds of changes than before.
     PublicationRestricted = "publication-restricted",
-    /// An UPDATE or DELETE does not say which row it means.
+    /// An UPDATE or DELETE does not identify its row.
     ReplicaIdentity = "replica-identity",
     TableUnpublished = "table-unpublished",
-    /// A table is gone at a source, and the replica still has its rows.
+    /// A table was dropped at a source, and the replica still has its rows.
     TableDropped = "table-dropped",
     /// A copy waits for another server's part of the table.
     CopyWaits = "copy-waits",
@@ -65,25 +64,25 @@ kinds! {
     LogUnavailable = "log-unavailable",
     ReplicaUnavailable = "replica-unavailable",
     ReplicaPrivilege = "replica-privilege",
-    /// The replica lacks what it had acknowledged.
+    /// The replica has lost writes that it had acknowledged.
     ReplicaLost = "replica-lost",
     /// The replica's database belongs to another data directory.
     ReplicaForeign = "replica-foreign",
     TableMissing = "table-missing",
     TableNotEmpty = "table-not-empty",
-    /// The replica's table is defined in a way that cannot take the source's rows.
+    /// The replica's table definition cannot accept the source's rows.
     TableDefinition = "table-definition",
     ColumnMissing = "column-missing",
     /// A column at the replica may round the source's values.
     ColumnType = "column-type",
     TypeMissing = "type-missing",
     KeyMissing = "key-missing",
-    /// A partition at the source is not one at the replica.
+    /// A table is a partition at the source, but not at the replica.
     PartitionDetached = "partition-detached",
-    /// A partition at the replica is not one at the source.
+    /// A table is a partition at the replica, but not at the source.
     PartitionAttached = "partition-attached",
     RowRefused = "row-refused",
-    /// Two source servers had the same key, and the replica holds one row for it.
+    /// Two source servers had the same key, and the replica has only one row for it.
     KeyOverlap = "key-overlap",
     /// One of several sources truncated a table whose rows the replica cannot tell apart by source.
     SharedTruncate = "shared-truncate",
@@ -105,17 +104,17 @@ impl Kind {
     }
 }
 
-/// A source server, a replica server or a replica tablet. It reads as its label.
+/// A source server, a replica server or a replica tablet. It displays as, and dereferences to, its label.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Default)]
 pub struct Server {
     /// Its name in the configuration.
     pub name: String,
-    /// What messages call it, usually with its address.
+    /// Its name in messages, usually with its address.
     pub label: String,
 }
 
 impl Server {
-    /// One whose address is not known here.
+    /// Creates a server whose address is unknown.
     #[must_use]
     pub fn named(name: &str) -> Self {
         Self { name: name.to_owned(), label: name.to_owned() }
@@ -153,12 +152,12 @@ pub struct Details {
     pub server: Option<Server>,
     /// `schema.table`, as the replica calls it.
     pub table: Option<String>,
-    /// The transaction that `untorn skip` would give up.
+    /// The transaction to pass to `untorn skip`.
     pub transaction: Option<String>,
     pub message: String,
-    /// What to do, in words.
+    /// What to do, in prose.
     pub remedy: Option<String>,
-    /// Statements that fix it, one a line. Never the statement that failed.
+    /// Statements that fix the problem, one per line. Never the statement that failed.
     pub sql: Option<String>,
     /// Where to run them, if not at `server`.
     pub sql_server: Option<String>,
@@ -167,7 +166,7 @@ pub struct Details {
     pub offline: bool,
 }
 
-/// Boxed, because it is the error of calls on a row's path.
+/// An error with its remedy. Boxed, because it is the error type of calls on the per-row hot path.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Default)]
 pub struct Problem(Box<Details>);
 
@@ -177,14 +176,14 @@ impl Problem {
         Details { kind, message: message.into(), ..Details::default() }.into()
     }
 
-    /// Sets the server, unless whoever found the problem has named one.
+    /// Sets the server, unless one is already set.
     #[must_use]
     pub fn at(mut self, server: &Server) -> Self {
         self.0.server.get_or_insert_with(|| server.clone());
         self
     }
 
-    /// Sets the kind, unless whoever found the problem has named one.
+    /// Sets the kind, unless one is already set.
     #[must_use]
     pub fn or_kind(mut self, kind: Kind) -> Self {
         if self.kind == Kind::Other {
@@ -194,13 +193,13 @@ impl Problem {
     }
 
     #[must_use]
-    pub fn of_table(mut self, table: impl Into<String>) -> Self {
+    pub fn with_table(mut self, table: impl Into<String>) -> Self {
         self.0.table = Some(table.into());
         self
     }
 
     #[must_use]
-    pub fn of_transaction(mut self, transaction: impl ToString) -> Self {
+    pub fn with_transaction(mut self, transaction: impl ToString) -> Self {
         self.0.transaction = Some(transaction.to_string());
         self
     }
@@ -217,7 +216,7 @@ impl Problem {
         self
     }
 
-    /// Empty SQL is none.
+    /// Sets the SQL. An empty string means no SQL.
     #[must_use]
     pub fn with_sql(mut self, sql: impl Into<String>) -> Self {
         self.0.sql = Some(sql.into()).filter(|sql| !sql.is_empty());
@@ -230,10 +229,10 @@ impl Problem {
         self
     }
 
-    /// The table is to be copied again as the last step.
+    /// Adds a recopy of the table as the last step.
     #[must_use]
     pub fn with_recopy(self, table: &str) -> Self {
-        self.of_table(table).with_command(command("recopy --table", table))
+        self.with_table(table).with_command(command("recopy --table", table))
     }
 
     /// The name of the server at which [`Details::sql`] is to be run.
@@ -245,20 +244,20 @@ impl Problem {
 
     /// The server and the message.
     #[must_use]
-    pub fn what(&self) -> String {
+    pub fn description(&self) -> String {
         self.server.as_ref().map_or_else(|| self.message.clone(), |server| format!("{server}: {}", self.message))
     }
 
-    /// The remedy and its steps, up to where the SQL follows; empty if there is none.
+    /// The remedy and its steps, without the SQL that follows them. Empty if there is no remedy.
     #[must_use]
-    pub fn how(&self) -> String {
-        let place = self.sql_server.as_ref().map_or_else(|| "there".to_owned(), |server| format!("at {server}"));
+    pub fn instructions(&self) -> String {
+        let location = self.sql_server.as_ref().map_or_else(|| "there".to_owned(), |server| format!("at {server}"));
         let commands: Vec<String> = self.commands.iter().map(|command| format!("`{command}`")).collect();
         let steps = match (self.sql.is_some(), commands.join(", then ")) {
             (false, commands) if commands.is_empty() => return self.remedy.clone().unwrap_or_default(),
             (false, commands) => format!("run {commands}"),
-            (true, commands) if commands.is_empty() => format!("run {place}"),
-            (true, commands) => format!("run the SQL below {place}, then {commands}"),
+            (true, commands) if commands.is_empty() => format!("run {location}"),
+            (true, commands) => format!("run the SQL below {location}, then {commands}"),
         };
         let steps = if self.offline { format!("stop untorn, {steps}, and start untorn again") } else { steps };
         let colon = if self.sql.is_some() { ":" } else { "" };
@@ -268,8 +267,8 @@ impl Problem {
     /// Everything but the SQL, in one line.
     #[must_use]
     pub fn sentence(&self) -> String {
-        let how = self.how();
-        if how.is_empty() { self.what() } else { format!("{}; {how}", self.what()) }
+        let how = self.instructions();
+        if how.is_empty() { self.description() } else { format!("{}; {how}", self.description()) }
     }
 
     #[must_use]
@@ -305,14 +304,14 @@ impl From<&str> for Problem {
 }
 
 impl fmt::Display for Problem {
-    /// The SQL comes last, in lines of its own, ready to be pasted.
+    /// The SQL comes last, on separate lines, ready to be pasted.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.sentence())?;
         self.sql.as_ref().map_or(Ok(()), |sql| write!(f, "\n{sql}"))
     }
 }
 
-/// The command line `untorn WORDS ARGUMENT`, safe to paste into a shell.
+/// Returns the command line `untorn WORDS ARGUMENT`, safe to paste into a shell.
 #[must_use]
 pub fn command(words: &str, argument: &str) -> String {
     let is_positional = !words.contains("--");
@@ -323,7 +322,7 @@ pub fn command(words: &str, argument: &str) -> String {
     }
 }
 
-/// The text as one word of a shell command.
+/// Quotes the text as one shell word, if necessary.
 #[must_use]
 pub fn shell_word(text: &str) -> String {
     let is_plain = text.starts_with(|c: char| c.is_alphanumeric() || c == '/')
@@ -345,11 +344,11 @@ mod tests {
         assert_eq!(problem.to_string(), "r (db:5432/shop): table t is gone; run there:\nCREATE TABLE t ();");
         assert_eq!(problem.runs_sql_at(), Some("r"));
         let problem = problem.with_remedy("restore it").with_recopy("public.t");
-        assert_eq!(problem.how(), "restore it; run the SQL below there, then `untorn recopy --table public.t`:");
+        assert_eq!(problem.instructions(), "restore it; run the SQL below there, then `untorn recopy --table public.t`:");
     }
 
     #[test]
-    fn names_stay_text_in_commands() {
+    fn names_are_quoted_in_commands() {
         assert_eq!(command("skip", "x12"), "untorn skip x12");
         assert_eq!(command("skip", "-a; b'"), r"untorn skip -- '-a; b'\'''");
         assert_eq!(command("recopy --table", "public.$(a b)"), "untorn recopy --table 'public.$(a b)'");

@@ -1,11 +1,10 @@
-//! The messages and services of `proto/`, and the conversions that several rooms share. What stands in `generated` comes from the
-//! protocol files: a test of `tests/it/protocol.rs` compares the two.
+//! The messages and services of `proto/`, and the conversions that several modules share. The code in `generated` is generated from the protocol files, and a test in `tests/it/protocol.rs` checks that it is up to date.
 
 pub mod problem;
 pub mod transport;
 pub mod wire;
 
-/// Generated code of one package. The module `v1` inside is where the packages look for each other.
+/// Includes the generated code of one package. The packages refer to each other through the inner module `v1`.
 macro_rules! package {
     ($(#[$doc:meta])* $room:ident, $package:literal) => {
         $(#[$doc])*
@@ -33,7 +32,7 @@ package! {
     transaction, "untorn.transaction.v1"
 }
 package! {
-    /// Tables of one's own.
+    /// The service for local tables.
     local, "untorn.local.v1"
 }
 package! {

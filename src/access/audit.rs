@@ -1,12 +1,11 @@
-//! The audit line.
+//! The audit log.
 
 use super::Peer;
 use std::fmt::Display;
 
-/// Says, in one event with the target `untorn::audit`, what an operator asked for and how it ended. Call it once for every
-/// call that changes something, at its end: `who` from the request's extensions, `what` the call in a few fixed words
-/// (`skip`, `recopy`), `subject` what it was about (a transaction, a stream, a table: never a row).
-/// No filter hides it.
+/// Logs an operator's request and its outcome as one event with the target `untorn::audit`. No log filter suppresses it.
+///
+/// Call it once at the end of every call that changes something. `who` comes from the request's extensions, `what` is a short fixed name for the call (`skip`, `recopy`), and `subject` is what it acted on (a transaction, a stream or a table, never a row).
 pub fn audit<T, E: Display>(who: Option<&Peer>, what: &'static str, subject: &str, outcome: &Result<T, E>) {
     let who = who.map_or_else(|| "this process".to_owned(), ToString::to_string);
     match outcome {

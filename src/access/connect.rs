@@ -1,4 +1,4 @@
-//! Connecting to a server, by TLS where its URL says `https`.
+//! Outgoing connections, with TLS if the server's URL uses `https`.
 
 use super::keys::ClientKeys;
 use super::trusted::Trusted;
@@ -17,19 +17,19 @@ use tonic::codegen::http::uri::InvalidUri;
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 
-/// Where a server is, and the keys to reach it where it has TLS.
+/// A server's URL, and the client keys to use if the server requires TLS.
 #[derive(Clone, Debug)]
 pub struct Address {
     url: String,
     keys: Option<Arc<ClientKeys>>,
 }
 
-/// An address that no connection can be made to.
+/// An invalid server address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{url:?} is not a gRPC address ({fault}); write it as http://HOST:PORT, or https://HOST:PORT with TLS files")]
+#[error("{url:?} is not a gRPC address ({reason}); write it as http://HOST:PORT, or https://HOST:PORT with TLS files")]
 pub struct BadAddress {
     url: String,
-    fault: String,
+    reason: String,
 }
 
 impl From<&str> for Address {
@@ -51,13 +51,13 @@ impl fmt::Display for Address {
 }
 
 impl Address {
-    /// A server that is reached with these keys, if any.
+    /// Creates an address that connects with `keys`, or without TLS if there are none.
     #[must_use]
     pub fn new(url: &str, keys: Option<Arc<ClientKeys>>) -> Self {
         Self { url: url.to_owned(), keys }
     }
 
-    /// Whether it is one of this machine.
+    /// Whether the host is `localhost` or a loopback IP address.
     #[must_use]
     pub fn is_loopback(&self) -> bool {
         let uri = self.url.parse::<Uri>().unwrap_or_default();
@@ -65,10 +65,10 @@ impl Address {
         host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback())
     }
 
-    /// A channel that is connected. As [`Address::channel`] otherwise.
+    /// Like [`Address::channel`], but connects immediately.
     ///
     /// # Errors
-    /// Why nobody is reached there, for people.
+    /// A human-readable reason why the server is unreachable.
     pub async fn connect(&self) -> Result<Channel, String> {
         let endpoint = self.endpoint().map_err(|error| error.to_string())?;
         let channel = match &self.keys {
@@ -80,14 +80,10 @@ impl Address {
                 endpoint.connect_with_connector(connect).await
             }
         };
-        channel.map_err(|error| reason(&error))
+        channel.map_err(|error| root_cause(&error))
     }
 
-    /// A channel that connects when it is first used, and again whenever it must. To be called within a tokio runtime.
-    /// Calls have no deadline of their own.
-    ///
-    /// # Errors
-    /// [`BadAddress`].
+    /// Returns a channel that connects on first use and reconnects as needed. Must be called within a tokio runtime. Calls on the channel have no deadline of their own.
     pub fn channel(&self) -> Result<Channel, BadAddress> {
         let endpoint = self.endpoint()?;
         match &self.keys {
@@ -102,17 +98,17 @@ impl Address {
 
     fn endpoint(&self) -> Result<Endpoint, BadAddress> {
         let (scheme, other) = if self.keys.is_some() { ("https", "http") } else { ("http", "https") };
-        // As people write an address: HOST:PORT.
+        // Accept a bare HOST:PORT as well.
         let url = if self.url.contains("://") { self.url.clone() } else { format!("{scheme}://{}", self.url) };
-        let uri: Uri = url.parse().map_err(|fault: InvalidUri| self.bad(&fault.to_string()))?;
+        let uri: Uri = url.parse().map_err(|error: InvalidUri| self.invalid(&error.to_string()))?;
         match uri.scheme_str() {
             Some(found) if found == scheme => {}
-            Some("https") => return Err(self.bad("https needs certificates, and none are given")),
-            Some(found) if found == other => return Err(self.bad("certificates are given, and http does not use them")),
-            _ => return Err(self.bad("its scheme is not http or https")),
+            Some("https") => return Err(self.invalid("https needs certificates, and none are given")),
+            Some(found) if found == other => return Err(self.invalid("certificates are given, and http does not use them")),
+            _ => return Err(self.invalid("its scheme is not http or https")),
         }
         if uri.port().is_none() {
-            return Err(self.bad("it has no port"));
+            return Err(self.invalid("it has no port"));
         }
         let keepalive = Duration::from_millis(GRPC_KEEPALIVE_MS);
         Ok(Endpoint::from(uri)
@@ -127,16 +123,16 @@ impl Address {
     fn server_name(&self, uri: &Uri) -> Result<ServerName<'static>, BadAddress> {
         let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']');
         let name = self.keys.as_ref().and_then(|keys| keys.server_name()).unwrap_or(host);
-        ServerName::try_from(name.to_owned()).map_err(|error| self.bad(&format!("the server's name {name:?}: {error}")))
+        ServerName::try_from(name.to_owned()).map_err(|error| self.invalid(&format!("the server's name {name:?}: {error}")))
     }
 
-    fn bad(&self, fault: &str) -> BadAddress {
-        BadAddress { url: self.url.clone(), fault: fault.to_owned() }
+    fn invalid(&self, reason: &str) -> BadAddress {
+        BadAddress { url: self.url.clone(), reason: reason.to_owned() }
     }
 }
 
-/// The innermost cause of a transport's error, which is the one that says something ("Connection refused").
-fn reason(error: &dyn Error) -> String {
+/// Returns the innermost cause of a transport error, which is the informative one ("Connection refused").
+fn root_cause(error: &dyn Error) -> String {
     let mut error = error;
     while let Some(source) = error.source() {
         error = source;
@@ -144,8 +140,9 @@ fn reason(error: &dyn Error) -> String {
     error.to_string()
 }
 
-/// A connection, once both sides know each other. Files that change during the handshake may make it fail though either's
-/// would do, the old or the new; so it is tried again with what they hold then. It lasts while the server's certificate counts.
+/// Opens a mutually authenticated connection, which stays open while the server's certificate is trusted.
+///
+/// If the TLS files change during the handshake, it can fail even though both the old and the new files would work. It is then retried with the current files.
 async fn connect(
     uri: Uri,
     keys: Arc<ClientKeys>,
@@ -158,18 +155,18 @@ async fn connect(
         tcp.set_nodelay(true)?;
         let error = match TlsConnector::from(Arc::clone(&config)).connect(name.clone(), tcp).await {
             Ok(tls) => {
-                let shown = tls.get_ref().1.peer_certificates().unwrap_or_default();
-                let shown: Vec<_> = shown.iter().map(|shown| shown.clone().into_owned()).collect();
+                let chain = tls.get_ref().1.peer_certificates().unwrap_or_default();
+                let chain: Vec<_> = chain.iter().map(|shown| shown.clone().into_owned()).collect();
                 let distrusted =
-                    async move { format!("the certificate of {uri}: {}", keys.distrusted(&shown, &name).await) };
+                    async move { format!("the certificate of {uri}: {}", keys.until_distrusted(&chain, &name).await) };
                 return Ok(TokioIo::new(Trusted::new(tls, distrusted)));
             }
             Err(error) => error,
         };
-        let now = keys.current();
-        if Arc::ptr_eq(&now, &config) {
+        let latest = keys.current();
+        if Arc::ptr_eq(&latest, &config) {
             return Err(error);
         }
-        config = now;
+        config = latest;
     }
 }

@@ -1,11 +1,8 @@
-//! Certificates, keys and authorities as their files hold them now.
+//! Certificates, private keys and CAs, reloaded from their files.
 //!
-//! Files are read again whenever a connection is made and whenever metrics are scraped: three small files cost far less
-//! than a handshake, and no change can be missed. New ones that cannot be used are reported once, and the old ones stay in
-//! use: whoever rotates writes a certificate and its key one after the other. New authorities count all the same, and so
-//! does one that is gone: connections that stand ask once a second whether their peer's certificate still counts.
+//! The files are read for every new connection and every metrics scrape: three small files cost far less than a handshake, and no change can be missed. Unusable new files are logged once and the old ones stay in use, because a rotation writes the certificate and its key one after the other. Added and removed CAs take effect even then: established connections check once a second whether the peer's certificate is still trusted.
 
-use crate::limits::AUTHORITIES_LOOK_MS;
+use crate::limits::CA_POLL_MS;
 use crate::metrics::{CERTIFICATE, CERTIFICATE_EXPIRY};
 use parking_lot::{Mutex, MutexGuard};
 use rustls::client::danger::ServerCertVerifier;
@@ -25,95 +22,95 @@ use tokio::time::sleep;
 use x509_cert::Certificate;
 use x509_cert::der::Decode;
 
-/// How long a change of the files may go unseen by connections that stand.
-const LOOK: Duration = Duration::from_millis(AUTHORITIES_LOOK_MS);
-/// What gRPC and browsers speak, in the order of preference.
+/// How often established connections check the files for changes.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(CA_POLL_MS);
+/// The ALPN protocols for gRPC and browsers, in order of preference.
 const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
-/// A listener's files, in PEM.
+/// A listener's TLS files, in PEM format.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ServerFiles {
-    /// The dotted key of the section that names them, for people.
+    /// The dotted key of the configuration section that names the files, for messages.
     pub section: String,
-    /// Its certificate, with the intermediate ones below it.
+    /// The server certificate, followed by its intermediate certificates.
     pub cert: PathBuf,
     pub key: PathBuf,
-    /// The authorities whose certificates callers must show.
+    /// The CAs that client certificates must be issued by.
     pub client_ca: PathBuf,
-    /// Callers may give a password in place of a certificate. Then `client_ca` may be empty.
+    /// Whether clients may give a password instead of a certificate. If so, `client_ca` may be empty.
     pub has_passwords: bool,
 }
 
-/// A connecting side's files, in PEM.
+/// A client's TLS files, in PEM format.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClientFiles {
-    /// The dotted key of the section that names them, for people.
+    /// The dotted key of the configuration section that names the files, for messages.
     pub section: String,
-    /// The authorities that the server's certificate must come from.
+    /// The CAs that the server's certificate must be issued by.
     pub ca: PathBuf,
-    /// The certificate that is shown.
+    /// The client certificate.
     pub cert: PathBuf,
     pub key: PathBuf,
-    /// The name that the server's certificate must have, where it is not the URL's host.
+    /// The name that the server's certificate must have, if it differs from the URL's host.
     pub server_name: Option<String>,
 }
 
-/// Files that make no TLS.
+/// A TLS file that is unreadable or invalid.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{}: {fault}", .file.display())]
+#[error("{}: {reason}", .file.display())]
 pub struct KeyError {
     pub file: PathBuf,
-    /// What is wrong with it.
-    pub fault: String,
+    /// What is wrong with the file.
+    pub reason: String,
 }
 
 impl KeyError {
     pub(super) fn of(file: &Path) -> impl Fn(&dyn Display) -> Self {
-        move |fault| Self { file: file.to_owned(), fault: fault.to_string() }
+        move |reason| Self { file: file.to_owned(), reason: reason.to_string() }
     }
 }
 
-/// The bytes of a certificate, its key and the authorities.
+/// The contents of the certificate, key and CA files, in that order.
 type Pem = [Vec<u8>; 3];
 
-/// The files of a pair of ends: which they are, and what is made of them.
+/// The TLS files of one end of a connection, and how to build a configuration from them.
 trait Files: Send + Sync + 'static {
     type Config: Send + Sync;
     fn section(&self) -> &str;
-    /// The certificate, its key, the authorities.
+    /// Returns the paths of the certificate, key and CA files.
     fn paths(&self) -> [&Path; 3];
-    /// The words for the two files that expire, below the section's key.
-    const EXPIRE: [&'static str; 2];
-    fn make(&self, pem: &Pem) -> Result<Self::Config, KeyError>;
+    /// The configuration keys, within the section, of the two files that can expire.
+    const EXPIRING_FILES: [&'static str; 2];
+    fn build(&self, pem: &Pem) -> Result<Self::Config, KeyError>;
 
     fn read(&self) -> Result<Pem, KeyError> {
-        let [cert, key, authorities] = self.paths();
+        let [cert, key, ca] = self.paths();
         let read = |path: &Path| std::fs::read(path).map_err(|error| KeyError::of(path)(&error));
-        Ok([read(cert)?, read(key)?, if self.has_authorities() { read(authorities)? } else { Vec::new() }])
+        Ok([read(cert)?, read(key)?, if self.has_ca() { read(ca)? } else { Vec::new() }])
     }
 
-    fn has_authorities(&self) -> bool {
+    fn has_ca(&self) -> bool {
         true
     }
 }
 
-/// What a listener's files make.
-pub struct Serving {
-    /// What a handshake goes by.
+/// The TLS configuration built from a listener's files.
+pub struct ServerTlsConfig {
+    /// The configuration for handshakes.
     pub config: Arc<ServerConfig>,
-    callers: Arc<dyn ClientCertVerifier>,
+    client_verifier: Arc<dyn ClientCertVerifier>,
 }
 
-/// What a connecting side's files make.
-pub struct Calling {
-    /// What a handshake goes by.
+/// The TLS configuration built from a client's files.
+pub struct ClientTlsConfig {
+    /// The configuration for handshakes.
     pub config: Arc<ClientConfig>,
-    servers: Arc<WebPkiServerVerifier>,
+    server_verifier: Arc<WebPkiServerVerifier>,
 }
 
 impl Files for ServerFiles {
-    type Config = Serving;
-    const EXPIRE: [&'static str; 2] = ["cert", "client_ca"];
+    type Config = ServerTlsConfig;
+    const EXPIRING_FILES: [&'static str; 2] = ["cert", "client_ca"];
 
     fn section(&self) -> &str {
         &self.section
@@ -123,30 +120,30 @@ impl Files for ServerFiles {
         [&self.cert, &self.key, &self.client_ca]
     }
 
-    fn has_authorities(&self) -> bool {
+    fn has_ca(&self) -> bool {
         !self.has_passwords || !self.client_ca.as_os_str().is_empty()
     }
 
-    fn make(&self, pem: &Pem) -> Result<Serving, KeyError> {
+    fn build(&self, pem: &Pem) -> Result<ServerTlsConfig, KeyError> {
         let provider = Arc::new(default_provider());
-        let verifier = self.callers(&pem[2], &provider)?;
+        let verifier = self.client_verifier(&pem[2], &provider)?;
         let builder = ServerConfig::builder_with_provider(provider).with_protocol_versions(&[&rustls::version::TLS13]);
         let builder =
             builder.map_err(|error| KeyError::of(&self.cert)(&error))?.with_client_cert_verifier(Arc::clone(&verifier));
         let (chain, key) = (certificates(&self.cert, &pem[0])?, private_key(&self.key, &pem[1])?);
-        let made = builder.with_single_cert(chain, key);
-        let mut config = made.map_err(|error| KeyError::of(&self.cert)(&error))?;
+        let built = builder.with_single_cert(chain, key);
+        let mut config = built.map_err(|error| KeyError::of(&self.cert)(&error))?;
         config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
-        // A resumed session would not be verified again: a certificate that expired meanwhile would still be good.
+        // Resumed sessions are not verified again, so a certificate that has since expired would still be accepted.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
-        Ok(Serving { config: Arc::new(config), callers: verifier })
+        Ok(ServerTlsConfig { config: Arc::new(config), client_verifier: verifier })
     }
 }
 
 impl Files for ClientFiles {
-    type Config = Calling;
-    const EXPIRE: [&'static str; 2] = ["cert", "ca"];
+    type Config = ClientTlsConfig;
+    const EXPIRING_FILES: [&'static str; 2] = ["cert", "ca"];
 
     fn section(&self) -> &str {
         &self.section
@@ -156,53 +153,53 @@ impl Files for ClientFiles {
         [&self.cert, &self.key, &self.ca]
     }
 
-    fn make(&self, pem: &Pem) -> Result<Calling, KeyError> {
+    fn build(&self, pem: &Pem) -> Result<ClientTlsConfig, KeyError> {
         let provider: Arc<CryptoProvider> = Arc::new(default_provider());
         let roots = Arc::new(roots(&self.ca, &pem[2])?);
-        let servers = WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider)).build();
-        let servers = servers.map_err(|error| KeyError::of(&self.ca)(&error))?;
+        let server_verifier = WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider)).build();
+        let server_verifier = server_verifier.map_err(|error| KeyError::of(&self.ca)(&error))?;
         let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&rustls::version::TLS13]);
         let builder = builder.map_err(|error| KeyError::of(&self.cert)(&error))?;
         let (chain, key) = (certificates(&self.cert, &pem[0])?, private_key(&self.key, &pem[1])?);
-        let made = builder.with_root_certificates(roots).with_client_auth_cert(chain, key);
-        let mut config = made.map_err(|error| KeyError::of(&self.cert)(&error))?;
+        let built = builder.with_root_certificates(roots).with_client_auth_cert(chain, key);
+        let mut config = built.map_err(|error| KeyError::of(&self.cert)(&error))?;
         config.alpn_protocols = vec![PROTOCOLS[0].to_vec()];
         config.resumption = Resumption::disabled();
-        Ok(Calling { config: Arc::new(config), servers })
+        Ok(ClientTlsConfig { config: Arc::new(config), server_verifier })
     }
 }
 
 impl ServerFiles {
-    fn callers(
+    fn client_verifier(
         &self,
-        authorities: &[u8],
+        ca_pem: &[u8],
         provider: &Arc<CryptoProvider>,
     ) -> Result<Arc<dyn ClientCertVerifier>, KeyError> {
-        if !self.has_authorities() {
+        if !self.has_ca() {
             return Ok(WebPkiClientVerifier::no_client_auth());
         }
-        let roots = Arc::new(roots(&self.client_ca, authorities)?);
+        let roots = Arc::new(roots(&self.client_ca, ca_pem)?);
         let builder = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(provider));
         let builder = if self.has_passwords { builder.allow_unauthenticated() } else { builder };
         builder.build().map_err(|error| KeyError::of(&self.client_ca)(&error))
     }
 
-    /// Whether the files make TLS now.
+    /// Checks that the files currently form a valid TLS configuration.
     ///
     /// # Errors
-    /// The first that does not.
+    /// Names the first unusable file.
     pub fn check(&self) -> Result<(), KeyError> {
-        self.make(&self.read()?).map(|_| ())
+        self.build(&self.read()?).map(|_| ())
     }
 }
 
 impl ClientFiles {
-    /// Whether the files make TLS now.
+    /// Checks that the files currently form a valid TLS configuration.
     ///
     /// # Errors
-    /// The first that does not.
+    /// Names the first unusable file.
     pub fn check(&self) -> Result<(), KeyError> {
-        self.make(&self.read()?).map(|_| ())
+        self.build(&self.read()?).map(|_| ())
     }
 }
 
@@ -227,17 +224,17 @@ pub(super) fn roots(file: &Path, pem: &[u8]) -> Result<RootCertStore, KeyError> 
     Ok(roots)
 }
 
-/// When the first of these certificates expires, since the Unix epoch.
+/// Returns the earliest expiry of these certificates, as time since the Unix epoch.
 fn expiry<'a>(certificates: impl Iterator<Item = &'a CertificateDer<'a>>) -> Option<Duration> {
-    let ends = certificates.filter_map(|certificate| {
+    let expiries = certificates.filter_map(|certificate| {
         let certificate = Certificate::from_der(certificate).ok()?;
         Some(certificate.tbs_certificate.validity.not_after.to_unix_duration())
     });
-    ends.min()
+    expiries.min()
 }
 
-/// What was made of files, and made again when they change.
-struct Reloaded<F: Files> {
+/// A configuration that is built from files, and rebuilt when they change.
+struct Reloadable<F: Files> {
     files: F,
     state: Mutex<KeyFilesState<F::Config>>,
 }
@@ -245,60 +242,60 @@ struct Reloaded<F: Files> {
 struct KeyFilesState<C> {
     pem: Pem,
     config: Arc<C>,
-    /// What the files held, or why they could not be read, when they were found to be of no use.
-    refused: Option<Result<Pem, KeyError>>,
-    /// When the files were read last.
-    looked: Instant,
+    /// The contents of the files, or the read error, when they were last found unusable.
+    rejected: Option<Result<Pem, KeyError>>,
+    /// When the files were last read.
+    last_read: Instant,
 }
 
-impl<F: Files> Reloaded<F> {
+impl<F: Files> Reloadable<F> {
     fn load(files: F) -> Result<Self, KeyError> {
         let pem = files.read()?;
-        let config = Arc::new(files.make(&pem)?);
-        let state = Mutex::new(KeyFilesState { pem, config, refused: None, looked: Instant::now() });
+        let config = Arc::new(files.build(&pem)?);
+        let state = Mutex::new(KeyFilesState { pem, config, rejected: None, last_read: Instant::now() });
         Ok(Self { files, state })
     }
 
-    /// What the files hold now, or held when they were last of use.
+    /// Rereads the files and returns their configuration, or the last usable one.
     fn current(&self) -> Arc<F::Config> {
-        // Under the lock, so that nobody puts what he read earlier in the place of what another read later.
-        self.look(&mut self.state())
+        // Read under the lock, so that an earlier read cannot overwrite the result of a later one.
+        self.reload(&mut self.state())
     }
 
-    /// As [`Self::current`], but for what changed since a moment ago: many connections ask, and the files are read once.
-    fn lately(&self) -> Arc<F::Config> {
+    /// Like [`Self::current`], but reuses a recent read, so that many polling connections share one read of the files.
+    fn recent(&self) -> Arc<F::Config> {
         let mut state = self.state();
-        if state.looked.elapsed() < LOOK { Arc::clone(&state.config) } else { self.look(&mut state) }
+        if state.last_read.elapsed() < RECHECK_INTERVAL { Arc::clone(&state.config) } else { self.reload(&mut state) }
     }
 
     fn state(&self) -> MutexGuard<'_, KeyFilesState<F::Config>> {
         self.state.lock()
     }
 
-    fn look(&self, state: &mut KeyFilesState<F::Config>) -> Arc<F::Config> {
-        state.looked = Instant::now();
+    fn reload(&self, state: &mut KeyFilesState<F::Config>) -> Arc<F::Config> {
+        state.last_read = Instant::now();
         let read = self.files.read();
         let changed = !matches!(&read, Ok(pem) if *pem == state.pem);
         if !changed {
-            state.refused = None;
-        } else if state.refused.as_ref() != Some(&read) {
-            let made = read.clone().and_then(|pem| Ok((self.files.make(&pem)?, pem)));
-            match made {
+            state.rejected = None;
+        } else if state.rejected.as_ref() != Some(&read) {
+            let built = read.clone().and_then(|pem| Ok((self.files.build(&pem)?, pem)));
+            match built {
                 Ok((config, pem)) => {
-                    (state.config, state.pem, state.refused) = (Arc::new(config), pem, None);
+                    (state.config, state.pem, state.rejected) = (Arc::new(config), pem, None);
                     tracing::info!(section = self.files.section(), "certificates were read again");
                 }
                 Err(error) => {
                     let section = self.files.section();
                     tracing::warn!(section, %error, "the new certificates cannot be used; the old ones stay");
-                    // A certificate whose key is still to be written is no reason not to know the others' new authority.
-                    if let Ok([.., authorities]) = &read {
-                        let old = [state.pem[0].clone(), state.pem[1].clone(), authorities.clone()];
-                        if let Ok(config) = self.files.make(&old) {
+                    // A certificate whose key has not been written yet must not delay trusting the peers' new CA.
+                    if let Ok([.., ca_pem]) = &read {
+                        let old = [state.pem[0].clone(), state.pem[1].clone(), ca_pem.clone()];
+                        if let Ok(config) = self.files.build(&old) {
                             (state.config, state.pem) = (Arc::new(config), old);
                         }
                     }
-                    state.refused = Some(read);
+                    state.rejected = Some(read);
                 }
             }
         }
@@ -308,107 +305,101 @@ impl<F: Files> Reloaded<F> {
     fn set_gauges(&self) {
         self.current();
         let state = self.state();
-        for (word, pem) in F::EXPIRE.iter().zip([&state.pem[0], &state.pem[2]]) {
+        for (config_key, pem) in F::EXPIRING_FILES.iter().zip([&state.pem[0], &state.pem[2]]) {
             let found: Vec<_> = CertificateDer::pem_slice_iter(pem).filter_map(Result::ok).collect();
             if let Some(at) = expiry(found.iter()) {
-                let certificate = format!("{}.{word}", self.files.section());
+                let certificate = format!("{}.{config_key}", self.files.section());
                 ::metrics::gauge!(CERTIFICATE_EXPIRY, CERTIFICATE => certificate).set(at.as_secs_f64());
             }
         }
     }
 }
 
-/// Waits until a certificate that the peer of a connection showed expires, or these are no longer satisfied with them.
-async fn distrusted<C>(
-    shown: &[CertificateDer<'_>],
-    lately: impl Fn() -> Arc<C>,
-    good: impl Fn(&C) -> Result<(), String>,
+/// Waits until a certificate in the peer's `chain` expires, or until `verify` rejects the chain under a reloaded configuration. Returns the reason.
+async fn until_distrusted<C>(
+    chain: &[CertificateDer<'_>],
+    recent_config: impl Fn() -> Arc<C>,
+    verify: impl Fn(&C) -> Result<(), String>,
 ) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let expired = async {
-        match expiry(shown.iter()) {
+        match expiry(chain.iter()) {
             Some(at) => sleep(at.saturating_sub(now)).await,
             None => std::future::pending().await,
         }
         "it has expired".to_owned()
     };
-    let gone = async {
-        let mut seen = None;
+    let rejected = async {
+        let mut verified = None;
         loop {
-            let held = lately();
-            if !seen.is_some_and(|seen| Arc::ptr_eq(&seen, &held))
-                && let Err(error) = good(&held)
+            let config = recent_config();
+            if !verified.is_some_and(|seen| Arc::ptr_eq(&seen, &config))
+                && let Err(error) = verify(&config)
             {
                 return error;
             }
-            seen = Some(held);
-            sleep(LOOK).await;
+            verified = Some(config);
+            sleep(RECHECK_INTERVAL).await;
         }
     };
     tokio::select! {
-        why = expired => why,
-        why = gone => why,
+        reason = expired => reason,
+        reason = rejected => reason,
     }
 }
 
-/// A listener's side of TLS.
-pub struct ServerKeys(Reloaded<ServerFiles>);
+/// A listener's TLS keys, reloaded when their files change.
+pub struct ServerKeys(Reloadable<ServerFiles>);
 
 impl ServerKeys {
-    /// Reads the files.
-    ///
-    /// # Errors
-    /// [`KeyError`].
+    /// Loads the keys from their files.
     pub fn load(files: ServerFiles) -> Result<Self, KeyError> {
-        Reloaded::load(files).map(Self)
+        Reloadable::load(files).map(Self)
     }
 
-    /// What the next handshake goes by.
+    /// Returns the configuration for the next handshake.
     #[must_use]
     pub fn current(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.0.current().config)
     }
 
-    /// Waits until the certificate of a caller, with those below it, does not count any more; says why.
-    pub async fn distrusted(&self, shown: &[CertificateDer<'_>]) -> String {
-        let [own, between @ ..] = shown else { return "none was shown".into() };
-        let good = |held: &Serving| match held.callers.verify_client_cert(own, between, UnixTime::now()) {
+    /// Waits until a client's certificate chain is no longer trusted, and returns the reason.
+    pub async fn until_distrusted(&self, chain: &[CertificateDer<'_>]) -> String {
+        let [leaf, intermediates @ ..] = chain else { return "none was shown".into() };
+        let verify = |tls: &ServerTlsConfig| match tls.client_verifier.verify_client_cert(leaf, intermediates, UnixTime::now()) {
             Ok(_) => Ok(()),
             Err(error) => Err(error.to_string()),
         };
-        distrusted(shown, || self.0.lately(), good).await
+        until_distrusted(chain, || self.0.recent(), verify).await
     }
 }
 
-/// A connecting side's part of TLS.
-pub struct ClientKeys(Reloaded<ClientFiles>);
+/// A client's TLS keys, reloaded when their files change.
+pub struct ClientKeys(Reloadable<ClientFiles>);
 
 impl ClientKeys {
-    /// As [`ServerKeys::load`].
-    ///
-    /// # Errors
-    /// [`KeyError`].
+    /// Loads the keys from their files.
     pub fn load(files: ClientFiles) -> Result<Self, KeyError> {
-        Reloaded::load(files).map(Self)
+        Reloadable::load(files).map(Self)
     }
 
-    /// What the next handshake goes by.
+    /// Returns the configuration for the next handshake.
     #[must_use]
     pub fn current(&self) -> Arc<ClientConfig> {
         Arc::clone(&self.0.current().config)
     }
 
-    /// Waits until the certificate of a server, with those below it, does not count any more for this name; says why.
-    pub async fn distrusted(&self, shown: &[CertificateDer<'_>], name: &ServerName<'_>) -> String {
-        let [own, between @ ..] = shown else { return "none was shown".into() };
-        let good = |held: &Calling| match held.servers.verify_server_cert(own, between, name, &[], UnixTime::now()) {
+    /// Waits until a server's certificate chain is no longer trusted for `name`, and returns the reason.
+    pub async fn until_distrusted(&self, chain: &[CertificateDer<'_>], name: &ServerName<'_>) -> String {
+        let [leaf, intermediates @ ..] = chain else { return "none was shown".into() };
+        let verify = |tls: &ClientTlsConfig| match tls.server_verifier.verify_server_cert(leaf, intermediates, name, &[], UnixTime::now()) {
             Ok(_) => Ok(()),
             Err(error) => Err(error.to_string()),
         };
-        distrusted(shown, || self.0.lately(), good).await
+        until_distrusted(chain, || self.0.recent(), verify).await
     }
 
-    /// The name that the server must have, where it is not the URL's host.
+    /// Returns the name that the server's certificate must have, if it differs from the URL's host.
     #[must_use]
     pub fn server_name(&self) -> Option<&str> {
         self.0.files.server_name.as_deref()
@@ -421,7 +412,7 @@ impl std::fmt::Debug for ClientKeys {
     }
 }
 
-/// All keys of a process, so that metrics can say when they expire.
+/// All TLS keys of a process, collected so that metrics can report when they expire.
 #[derive(Clone, Default)]
 pub struct Keyring {
     servers: Vec<Arc<ServerKeys>>,
@@ -429,27 +420,21 @@ pub struct Keyring {
 }
 
 impl Keyring {
-    /// Adds a listener's.
-    ///
-    /// # Errors
-    /// As [`ServerKeys::load`].
+    /// Loads a listener's keys and adds them to the keyring.
     pub fn server(&mut self, files: ServerFiles) -> Result<Arc<ServerKeys>, KeyError> {
         let keys = Arc::new(ServerKeys::load(files)?);
         self.servers.push(Arc::clone(&keys));
         Ok(keys)
     }
 
-    /// Adds a connecting side's.
-    ///
-    /// # Errors
-    /// As [`ClientKeys::load`].
+    /// Loads a client's keys and adds them to the keyring.
     pub fn client(&mut self, files: ClientFiles) -> Result<Arc<ClientKeys>, KeyError> {
         let keys = Arc::new(ClientKeys::load(files)?);
         self.clients.push(Arc::clone(&keys));
         Ok(keys)
     }
 
-    /// Sets the gauges that say when certificates expire: called when somebody scrapes.
+    /// Updates the certificate expiry gauges. Called on every metrics scrape.
     pub fn set_gauges(&self) {
         self.servers.iter().for_each(|keys| keys.0.set_gauges());
         self.clients.iter().for_each(|keys| keys.0.set_gauges());

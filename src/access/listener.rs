@@ -1,4 +1,4 @@
-//! Connections as they come in: counted, shaken hands with, and with who called.
+//! Incoming connections: the connection limit, the TLS handshake, and the peer's identity.
 
 use super::keys::ServerKeys;
 use super::peer::Peer;
@@ -23,75 +23,72 @@ use tokio_stream::Stream;
 use tokio_util::either::Either;
 use tonic::transport::server::Connected;
 
-/// A connection with TLS, for as long as its caller's certificate counts.
-pub type Secured = Trusted<TlsStream<TcpStream>>;
+/// A TLS connection that stays open while the client's certificate is trusted.
+pub type TlsConnection = Trusted<TlsStream<TcpStream>>;
 
-/// A listener, with what it asks of callers.
+/// A TCP listener with optional client authentication.
 pub struct Listener {
     tcp: TcpListener,
-    guard: Option<Guard>,
+    auth: Option<ClientAuth>,
 }
 
-/// TLS, and who may call.
+/// The TLS keys and role grants of an authenticated listener.
 #[derive(Clone)]
-struct Guard {
+struct ClientAuth {
     keys: Arc<ServerKeys>,
     grants: Arc<[Grant]>,
 }
 
 impl From<TcpListener> for Listener {
-    /// A listener that is open: for loopback.
+    /// Creates an unauthenticated listener, intended for loopback.
     fn from(tcp: TcpListener) -> Self {
-        Self { tcp, guard: None }
+        Self { tcp, auth: None }
     }
 }
 
 impl Listener {
-    /// A listener that lets in only whom these grants name.
+    /// Creates a TLS listener that serves only the clients named in `grants`.
     #[must_use]
-    pub fn guarded(tcp: TcpListener, keys: Arc<ServerKeys>, grants: &[Grant]) -> Self {
-        Self { tcp, guard: Some(Guard { keys, grants: grants.into() }) }
+    pub fn with_tls(tcp: TcpListener, keys: Arc<ServerKeys>, grants: &[Grant]) -> Self {
+        Self { tcp, auth: Some(ClientAuth { keys, grants: grants.into() }) }
     }
 
-    /// Where it listens.
-    ///
-    /// # Errors
-    /// The system's.
+    /// Returns the address that the listener is bound to.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.tcp.local_addr()
     }
 
-    /// The connections, each once its handshake is over. A slow handshake holds up no other.
+    /// Yields each connection once its handshake is complete. A slow handshake does not delay the others.
     pub fn incoming(self) -> impl Stream<Item = io::Result<AcceptedConnection>> {
         let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
         let handshakes = FuturesUnordered::new();
         futures::stream::unfold((self, permits, handshakes), |(listener, permits, mut handshakes)| async move {
-            let made = loop {
-                let room = handshakes.len() < HANDSHAKES_MAX;
+            let connection = loop {
+                let has_capacity = handshakes.len() < HANDSHAKES_MAX;
                 tokio::select! {
-                    Some(made) = handshakes.next(), if !handshakes.is_empty() => {
-                        if let Some(made) = made {
-                            break made;
+                    Some(connection) = handshakes.next(), if !handshakes.is_empty() => {
+                        if let Some(connection) = connection {
+                            break connection;
                         }
                     }
-                    accepted = accept(&listener.tcp, &permits), if room => match accepted {
+                    accepted = accept(&listener.tcp, &permits), if has_capacity => match accepted {
                         Ok((permit, tcp, address)) => {
-                            handshakes.push(handshake(tcp, address, listener.guard.clone(), permit));
+                            handshakes.push(handshake(tcp, address, listener.auth.clone(), permit));
                         }
                         Err(error) => {
-                            // Too many open files, most likely: it goes on when some are closed.
+                            // Most likely too many open files. Accepting resumes once some are closed.
                             tracing::warn!(%error, "a connection could not be accepted");
                             sleep(Duration::from_millis(RETRY_FIRST_MS)).await;
                         }
                     },
                 }
             };
-            Some((Ok(made), (listener, permits, handshakes)))
+            Some((Ok(connection), (listener, permits, handshakes)))
         })
     }
 }
 
-/// The next connection, once there is room for it. What is beyond waits at the kernel.
+/// Accepts the next connection once a permit is free. Excess connections wait in the kernel's backlog.
 async fn accept(
     tcp: &TcpListener,
     permits: &Arc<Semaphore>,
@@ -104,29 +101,27 @@ async fn accept(
 async fn handshake(
     tcp: TcpStream,
     address: SocketAddr,
-    guard: Option<Guard>,
+    auth: Option<ClientAuth>,
     permit: OwnedSemaphorePermit,
 ) -> Option<AcceptedConnection> {
     tcp.set_nodelay(true).ok();
-    let Some(Guard { keys, grants }) = guard else {
-        return Some(AcceptedConnection { io: Either::Left(tcp), peer: Peer::anyone(address), _permit: permit });
+    let Some(ClientAuth { keys, grants }) = auth else {
+        return Some(AcceptedConnection { io: Either::Left(tcp), peer: Peer::anonymous_admin(address), _permit: permit });
     };
-    let (tls, peer) = shake_hands(tcp, address, keys, &grants, None).await?;
+    let (tls, peer) = accept_tls(tcp, address, keys, &grants, None).await?;
     Some(AcceptedConnection { io: Either::Right(Box::new(tls)), peer, _permit: permit })
 }
 
-/// A connection with TLS, and who calls; `None`, with a line in the log, where that fails. `protocol` is what is spoken in it, if
-/// not HTTP in either version.
-pub async fn shake_hands(
+/// Performs the TLS handshake and identifies the peer. On failure, logs the reason and returns `None`. `protocol` is the ALPN protocol to offer instead of HTTP/2 and HTTP/1.1.
+pub async fn accept_tls(
     tcp: TcpStream,
     address: SocketAddr,
     keys: Arc<ServerKeys>,
     grants: &[Grant],
     protocol: Option<&str>,
-) -> Option<(Secured, Peer)> {
-    let shaken = async {
-        // The caller has read its own files when it says hello. Only ours, read after that, are sure to know the authority
-        // of a certificate that it was just given.
+) -> Option<(TlsConnection, Peer)> {
+    let accepting = async {
+        // The client has read its own files by the time it sends ClientHello. Read ours only after that, so that they are sure to include the CA of a certificate that the client was just issued.
         let hello = LazyConfigAcceptor::new(Acceptor::default(), tcp).await?;
         let mut config = keys.current();
         if let Some(protocol) = protocol {
@@ -134,7 +129,7 @@ pub async fn shake_hands(
         }
         hello.into_stream(config).await
     };
-    let tls = match timeout(Duration::from_millis(HANDSHAKE_MS), shaken).await {
+    let tls = match timeout(Duration::from_millis(HANDSHAKE_MS), accepting).await {
         Ok(Ok(tls)) => tls,
         Ok(Err(error)) => {
             tracing::info!(%address, %error, "a caller was rejected: its handshake failed");
@@ -145,20 +140,20 @@ pub async fn shake_hands(
             return None;
         }
     };
-    let shown = tls.get_ref().1.peer_certificates().unwrap_or_default();
-    let shown: Vec<_> = shown.iter().map(|shown| shown.clone().into_owned()).collect();
-    let Some(own) = shown.first() else {
-        return Some((Trusted::new(tls, std::future::pending()), Peer::unknown(address)));
+    let chain = tls.get_ref().1.peer_certificates().unwrap_or_default();
+    let chain: Vec<_> = chain.iter().map(|shown| shown.clone().into_owned()).collect();
+    let Some(leaf) = chain.first() else {
+        return Some((Trusted::new(tls, std::future::pending()), Peer::unauthenticated(address)));
     };
-    let peer = Peer::certified(address, own, grants);
+    let peer = Peer::from_certificate(address, leaf, grants);
     let who = peer.to_string();
-    let distrusted = async move { format!("the certificate of {who}: {}", keys.distrusted(&shown).await) };
+    let distrusted = async move { format!("the certificate of {who}: {}", keys.until_distrusted(&chain).await) };
     Some((Trusted::new(tls, distrusted), peer))
 }
 
-/// A connection that may send requests, for as long as its caller's certificate counts.
+/// A connection that may send requests. With TLS, it stays open while the client's certificate is trusted.
 pub struct AcceptedConnection {
-    io: Either<TcpStream, Box<Secured>>,
+    io: Either<TcpStream, Box<TlsConnection>>,
     peer: Peer,
     _permit: OwnedSemaphorePermit,
 }

@@ -1,11 +1,6 @@
-//! Who may call: TLS at both ends of a connection, who the peer is, what its role allows, and a line for everything that
-//! an operator did.
+//! Access control: TLS at both ends of a connection, the peer's identity, what its role allows, and an audit log of operator actions.
 //!
-//! A listener without TLS is open, and stands only on loopback (or beyond it where the configuration says so). With TLS
-//! every caller shows a certificate of the listener's authority, and names in the certificate have roles; who has none is
-//! refused ([`Role`]). Certificates, keys and authorities are read again whenever a connection is made ([`ServerKeys`],
-//! [`ClientKeys`]): a rotation needs no signal, and connections that stand go on, until their peer's certificate expires or
-//! its authority is taken away.
+//! A listener without TLS is unauthenticated, and binds only to loopback unless the configuration allows otherwise. With TLS, every client presents a certificate issued by the listener's CA, and the names in that certificate map to roles; a client without a role is rejected ([`Role`]). Certificates, keys and CAs are reloaded for every new connection ([`ServerKeys`], [`ClientKeys`]), so rotation needs no signal. Established connections stay open until the peer's certificate expires or its CA is removed.
 
 mod audit;
 mod connect;
@@ -22,7 +17,7 @@ mod users;
 pub use audit::audit;
 pub use connect::{Address, BadAddress};
 pub use keys::{ClientFiles, ClientKeys, KeyError, Keyring, ServerFiles, ServerKeys};
-pub use listener::{AcceptedConnection, Listener, Secured, shake_hands};
+pub use listener::{AcceptedConnection, Listener, TlsConnection, accept_tls};
 pub use peer::Peer;
 pub use role::{Grant, Role};
 pub use secret::Secret;

@@ -1,4 +1,4 @@
-//! Who calls.
+//! The identity of a connected client.
 
 use super::role::{Grant, Role};
 use std::fmt;
@@ -14,39 +14,39 @@ use x509_cert::spki::ObjectIdentifier;
 /// X.520's commonName.
 const COMMON_NAME: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.3");
 
-/// Who is at the other end of a connection, and what it may do. Every request carries one in its extensions.
+/// The client at the other end of a connection, and its role. Every request carries one in its extensions.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Peer {
-    /// Where it calls from.
+    /// The client's address.
     pub address: SocketAddr,
-    /// The names in its certificate, or the user of its password; `None` where a listener asks for none.
+    /// The names in the client's certificate, or the user that it logged in as. `None` if it has not authenticated.
     pub names: Option<Arc<[String]>>,
-    /// What it may do; `None` is nothing.
+    /// The client's role. With `None`, nothing is allowed.
     pub role: Option<Role>,
 }
 
 impl Peer {
-    /// Whoever reaches a listener without TLS: anyone, and everything is allowed.
+    /// Creates the peer for a listener without TLS, which allows everything.
     #[must_use]
-    pub fn anyone(address: SocketAddr) -> Self {
+    pub fn anonymous_admin(address: SocketAddr) -> Self {
         Self { address, names: None, role: Some(Role::Admin) }
     }
 
-    /// The owner of a certificate that was verified. It has the highest role that one of its names has.
+    /// Creates the peer for a verified certificate. It gets the highest role granted to any of the certificate's names.
     #[must_use]
-    pub fn certified(address: SocketAddr, certificate: &[u8], grants: &[Grant]) -> Self {
-        Self::named(address, names(certificate), grants)
+    pub fn from_certificate(address: SocketAddr, certificate: &[u8], grants: &[Grant]) -> Self {
+        Self::authenticated(address, names(certificate), grants)
     }
 
-    /// Whoever has not said yet who he is: he may do nothing.
+    /// Creates a peer that has not authenticated yet, and so may do nothing.
     #[must_use]
-    pub const fn unknown(address: SocketAddr) -> Self {
+    pub const fn unauthenticated(address: SocketAddr) -> Self {
         Self { address, names: None, role: None }
     }
 
-    /// Who has shown that these names are his.
+    /// Creates a peer that has proved that it owns these names.
     #[must_use]
-    pub fn named(address: SocketAddr, names: Vec<String>, grants: &[Grant]) -> Self {
+    pub fn authenticated(address: SocketAddr, names: Vec<String>, grants: &[Grant]) -> Self {
         let role = grants.iter().filter(|grant| names.contains(&grant.identity)).map(|grant| grant.role).max();
         Self { address, names: Some(names.into()), role }
     }
@@ -62,7 +62,7 @@ impl fmt::Display for Peer {
     }
 }
 
-/// The subject alternative names of a certificate that are text; without any, its common name.
+/// Returns a certificate's textual subject alternative names or, if there are none, its common name.
 fn names(certificate: &[u8]) -> Vec<String> {
     let Ok(certificate) = Certificate::from_der(certificate) else { return Vec::new() };
     let alternative = certificate.tbs_certificate.get::<SubjectAltName>().ok().flatten();
@@ -102,7 +102,7 @@ mod tests {
             grant("applier.example", Role::Viewer),
             grant("applier.example", Role::Operator),
         ];
-        Peer::certified(([10, 0, 0, 1], 7).into(), certificate.der(), &grants)
+        Peer::from_certificate(([10, 0, 0, 1], 7).into(), certificate.der(), &grants)
     }
 
     #[test]
@@ -116,6 +116,6 @@ mod tests {
         assert_eq!(other.role, None, "a common name beside alternative names is no name");
         assert_eq!(other.to_string(), "other.example at 10.0.0.1:7");
         assert_eq!(peer(vec![], "GRAFANA").role, None);
-        assert!(Peer::certified(([10, 0, 0, 1], 7).into(), b"no certificate", &[]).role.is_none());
+        assert!(Peer::from_certificate(([10, 0, 0, 1], 7).into(), b"no certificate", &[]).role.is_none());
     }
 }

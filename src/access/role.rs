@@ -2,22 +2,22 @@
 
 use serde::{Deserialize, Serialize};
 
-/// What a peer may do; each role may do what the one before it may.
+/// What a peer may do. Each role includes the ones before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// Sees how everything stands, and changes nothing. Sees no rows.
+    /// May read status information, but cannot read rows or change anything.
     Viewer,
-    /// Reads rows, and does what can be undone.
+    /// May read rows and perform reversible operations.
     Operator,
-    /// Writes, and does what cannot be undone.
+    /// May write and perform irreversible operations.
     Admin,
 }
 
 impl Role {
-    /// The role's word in a configuration.
+    /// Returns the role's name as written in the configuration.
     #[must_use]
-    pub const fn word(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::Viewer => "viewer",
             Self::Operator => "operator",
@@ -26,17 +26,17 @@ impl Role {
     }
 }
 
-/// One `[[….access]]` entry: a name in a certificate, and the role that it has.
+/// One `[[….access]]` entry, which grants a role to a name in a certificate.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Grant {
-    /// A subject alternative name (DNS, URI or mail address), or the common name of a certificate without one.
+    /// A subject alternative name (DNS, URI or email address), or the common name of a certificate that has none.
     pub identity: String,
-    /// What whoever has that name may do.
+    /// The role granted to that name.
     pub role: Role,
 }
 
-/// Services by what their calls need. A method or path that stands nowhere here needs [`Role::Admin`].
-const NEEDS: &[(Role, &str, &[&str])] = &[
+/// The role required by each gRPC method. A method or path that is not listed requires [`Role::Admin`].
+const REQUIRED_ROLES: &[(Role, &str, &[&str])] = &[
     (Role::Viewer, "untorn.admin.v1.AdminService", &["Status", "Explain", "Waiting"]),
     (
         Role::Operator,
@@ -92,20 +92,20 @@ const NEEDS: &[(Role, &str, &[&str])] = &[
     ),
 ];
 
-/// HTTP paths, or their first part, that a viewer may get.
-const PAGES: &[&str] = &["", "status", "explain", "waiting", "history", "livez", "readyz", "metrics"];
+/// The first segments of the HTTP paths that a viewer may request.
+const VIEWER_PAGES: &[&str] = &["", "status", "explain", "waiting", "history", "livez", "readyz", "metrics"];
 
-/// The role that a request's path needs.
+/// Returns the role required for a request path.
 #[must_use]
-pub fn needs(path: &str) -> Role {
+pub fn required_role(path: &str) -> Role {
     let Some((first, rest)) = path.trim_start_matches('/').split_once('/') else {
         let first = path.trim_start_matches('/');
-        return if PAGES.contains(&first) { Role::Viewer } else { Role::Admin };
+        return if VIEWER_PAGES.contains(&first) { Role::Viewer } else { Role::Admin };
     };
-    let listed = NEEDS.iter().find(|(_, service, methods)| *service == first && methods.contains(&rest));
+    let listed = REQUIRED_ROLES.iter().find(|(_, service, methods)| *service == first && methods.contains(&rest));
     match listed {
         Some((role, ..)) => *role,
-        None if PAGES.contains(&first) => Role::Viewer,
+        None if VIEWER_PAGES.contains(&first) => Role::Viewer,
         None => Role::Admin,
     }
 }
@@ -115,18 +115,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_listed_needs_an_admin() {
-        assert_eq!(needs("/status"), Role::Viewer);
-        assert_eq!(needs("/"), Role::Viewer);
-        assert_eq!(needs("/explain/order-7"), Role::Viewer);
-        assert_eq!(needs("/untorn.admin.v1.AdminService/Scan"), Role::Operator);
-        assert_eq!(needs("/untorn.tablet.v1.TabletService/Apply"), Role::Admin);
+    fn unlisted_paths_require_admin() {
+        assert_eq!(required_role("/status"), Role::Viewer);
+        assert_eq!(required_role("/"), Role::Viewer);
+        assert_eq!(required_role("/explain/order-7"), Role::Viewer);
+        assert_eq!(required_role("/untorn.admin.v1.AdminService/Scan"), Role::Operator);
+        assert_eq!(required_role("/untorn.tablet.v1.TabletService/Apply"), Role::Admin);
         for unknown in ["/untorn.admin.v1.AdminService/Erase", "/elsewhere", "//", "/untorn.admin.v1.AdminService"] {
-            assert!(unknown == "//" || needs(unknown) == Role::Admin, "{unknown}");
+            assert!(unknown == "//" || required_role(unknown) == Role::Admin, "{unknown}");
         }
     }
 
-    /// Whoever adds a method decides who may call it.
+    /// Adding a gRPC method requires an explicit decision about who may call it.
     #[test]
     fn every_method_of_every_service_is_listed() {
         let protos = [
@@ -149,7 +149,7 @@ mod tests {
                 }
                 if let Some(method) = after(line, "rpc ") {
                     let listed =
-                        NEEDS.iter().filter(|(_, of, methods)| *of == service && methods.contains(&method.as_str()));
+                        REQUIRED_ROLES.iter().filter(|(_, listed_service, methods)| *listed_service == service && methods.contains(&method.as_str()));
                     assert_eq!(listed.count(), 1, "{service}/{method} stands once in the list of what calls need");
                 }
             }

@@ -1,19 +1,19 @@
-//! What must not reach a log or a screen.
+//! Values that must never be logged or displayed.
 
 use std::fmt;
 
-/// A text that is never printed: a password, or a URL that may carry one.
+/// A string that is never printed: a password, or a URL that may contain one.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(String);
 
 impl Secret {
-    /// Keeps a text from being printed by accident.
+    /// Wraps a string so that it cannot be printed by accident.
     #[must_use]
     pub fn new(text: impl Into<String>) -> Self {
         Self(text.into())
     }
 
-    /// The text, for whoever connects with it.
+    /// Returns the secret, for use in connecting.
     #[must_use]
     pub fn expose(&self) -> &str {
         &self.0

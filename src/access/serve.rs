@@ -1,9 +1,9 @@
-//! Serving routes to those who may call them.
+//! Serves routes, and checks the caller's role on every request.
 
 use super::audit::audit;
 use super::listener::Listener;
 use super::peer::Peer;
-use super::role::{Role, needs};
+use super::role::{Role, required_role};
 use crate::proto::transport;
 use axum::Router;
 use axum::extract::Request;
@@ -14,8 +14,7 @@ use std::future::Future;
 use tonic::Status;
 use tonic::service::Routes;
 
-/// Serves gRPC services and HTTP pages until `stop` ends and the calls that were under way are answered. Who may not make
-/// a call is told so, and the attempt leaves an audit line.
+/// Serves gRPC services and HTTP pages until `stop` completes and the calls in flight have finished. An unauthorized call is rejected with an explanation and recorded in the audit log.
 ///
 /// # Errors
 /// The listener failed.
@@ -24,39 +23,39 @@ pub async fn serve(
     routes: Router,
     stop: impl Future<Output = ()>,
 ) -> Result<(), tonic::transport::Error> {
-    let routes = Routes::from(routes.layer(from_fn(admit)));
+    let routes = Routes::from(routes.layer(from_fn(authorize)));
     let server = transport::server().accept_http1(true).add_routes(routes);
     server.serve_with_incoming_shutdown(listener.incoming(), stop).await
 }
 
-async fn admit(request: Request, next: Next) -> Response {
+async fn authorize(request: Request, next: Next) -> Response {
     let peer = request.extensions().get::<Peer>();
     let role = peer.and_then(|peer| peer.role);
     let path = request.uri().path();
-    // Every service's package begins so; pages do not.
-    let grpc = path.starts_with("/untorn.");
-    // A browser on this machine may be made to post to an open port, but it never speaks HTTP/2 without TLS.
-    if grpc && request.version() != Version::HTTP_2 {
+    // Every gRPC service's package has this prefix, and no page does.
+    let is_grpc = path.starts_with("/untorn.");
+    // A browser on this machine can be tricked into posting to an unauthenticated port, but it never uses HTTP/2 without TLS.
+    if is_grpc && request.version() != Version::HTTP_2 {
         return StatusCode::HTTP_VERSION_NOT_SUPPORTED.into_response();
     }
-    let needed = needs(path);
+    let needed = required_role(path);
     if role >= Some(needed) {
         return next.run(request).await;
     }
-    let refused = refusal(peer, needed);
-    audit(peer, "call", path, &Err::<(), _>(&refused));
-    if grpc {
-        Status::permission_denied(refused).into_http()
+    let message = denial_message(peer, needed);
+    audit(peer, "call", path, &Err::<(), _>(&message));
+    if is_grpc {
+        Status::permission_denied(message).into_http()
     } else {
-        (StatusCode::FORBIDDEN, refused + "\n").into_response()
+        (StatusCode::FORBIDDEN, message + "\n").into_response()
     }
 }
 
-fn refusal(peer: Option<&Peer>, needed: Role) -> String {
-    let needed = needed.word();
+fn denial_message(peer: Option<&Peer>, needed: Role) -> String {
+    let needed = needed.as_str();
     match peer {
         Some(Peer { names: Some(names), role, .. }) => {
-            let has = role.map_or("no role", Role::word);
+            let has = role.map_or("no role", Role::as_str);
             format!("{} has {has} here, and this call needs {needed}; grant it in [[….access]]", names.join(", "))
         }
         _ => format!("this call needs {needed}"),

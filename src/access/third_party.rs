@@ -1,4 +1,4 @@
-//! TLS to servers that are not untorn's: they may speak TLS 1.2, have a public authority, and ask for no certificate.
+//! TLS to third-party servers, which may use TLS 1.2, have a public CA, and require no client certificate.
 
 use super::keys::{KeyError, certificates, private_key, roots};
 use rustls::client::WantsClientCert;
@@ -7,23 +7,23 @@ use rustls::{ClientConfig, ConfigBuilder, RootCertStore};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The files of such a connection, in PEM.
+/// The TLS files for a third-party server, in PEM format.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ThirdPartyTls {
-    /// The authorities of the server's certificate; the system's without it.
+    /// The CAs that the server's certificate must be issued by. Defaults to the system's CAs.
     pub ca: Option<PathBuf>,
-    /// The certificate to show, and its key.
+    /// The client certificate and its key.
     pub identity: Option<(PathBuf, PathBuf)>,
 }
 
 impl ThirdPartyTls {
-    /// What the files hold now.
+    /// Builds a configuration from the current contents of the files.
     ///
     /// # Errors
-    /// The first file that makes no TLS.
+    /// Names the first unusable file.
     pub fn load(&self) -> Result<ClientConfig, KeyError> {
         let read = |file: &Path| std::fs::read(file).map_err(|error| KeyError::of(file)(&error));
-        let authorities = match &self.ca {
+        let root_store = match &self.ca {
             Some(file) => roots(file, &read(file)?)?,
             None => {
                 let mut system = RootCertStore::empty();
@@ -31,24 +31,24 @@ impl ThirdPartyTls {
                 system
             }
         };
-        let builder = trusting(authorities)?;
+        let builder = builder_with_roots(root_store)?;
         let Some((cert, key)) = &self.identity else { return Ok(builder.with_no_client_auth()) };
         builder
             .with_client_auth_cert(certificates(cert, &read(cert)?)?, private_key(key, &read(key)?)?)
             .map_err(|error| KeyError::of(cert)(&error))
     }
 
-    /// For a client that needs settings although it uses no TLS. It reads no file.
+    /// Returns a configuration that trusts no CA, for a client that needs one even though it does not use TLS. Reads no files.
     ///
     /// # Errors
-    /// The provider has no protocol version.
-    pub fn trusting_nobody() -> Result<ClientConfig, KeyError> {
-        Ok(trusting(RootCertStore::empty())?.with_no_client_auth())
+    /// The crypto provider supports none of the default protocol versions.
+    pub fn without_roots() -> Result<ClientConfig, KeyError> {
+        Ok(builder_with_roots(RootCertStore::empty())?.with_no_client_auth())
     }
 }
 
-fn trusting(authorities: RootCertStore) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, KeyError> {
+fn builder_with_roots(root_store: RootCertStore) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, KeyError> {
     let builder =
         ClientConfig::builder_with_provider(Arc::new(default_provider())).with_safe_default_protocol_versions();
-    Ok(builder.map_err(|error| KeyError::of(Path::new("TLS"))(&error))?.with_root_certificates(authorities))
+    Ok(builder.map_err(|error| KeyError::of(Path::new("TLS"))(&error))?.with_root_certificates(root_store))
 }

@@ -1,4 +1,4 @@
-//! A connection that ends when its peer's certificate does not count any more.
+//! A connection that closes when the peer's certificate is no longer trusted.
 
 use std::future::Future;
 use std::io;
@@ -6,25 +6,24 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A connection for as long as its peer's certificate counts: until it expires, or its authority is taken away. Then it ends,
-/// and a peer that has a newer one makes another. untorn's own read back what became of a call that was under way (rule "known outcome").
+/// A connection that closes when the peer's certificate expires or its CA is removed. A peer with a newer certificate then reconnects. untorn's own clients read back the outcome of any call that was in flight (rule "known outcome").
 pub struct Trusted<S> {
     io: S,
     distrusted: Pin<Box<dyn Future<Output = String> + Send>>,
 }
 
 impl<S> Trusted<S> {
-    /// `distrusted` ends when the peer's certificate does not count any more, and says why.
+    /// `distrusted` must resolve, with the reason, once the peer's certificate is no longer trusted.
     pub(super) fn new(io: S, distrusted: impl Future<Output = String> + Send + 'static) -> Self {
         Self { io, distrusted: Box::pin(distrusted) }
     }
 
-    /// Ready with an error once the connection must end.
+    /// Returns `Ready` with an error once the connection must close.
     fn poll_distrusted(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
         let why = ready!(self.distrusted.as_mut().poll(cx));
         tracing::info!(why, "a connection ends: its peer is not trusted any more");
         let error = io::Error::other(why.clone());
-        // It says so whenever it is asked again.
+        // Every later poll returns the same error.
         self.distrusted = Box::pin(std::future::ready(why));
         Poll::Ready(error)
     }

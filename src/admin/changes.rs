@@ -1,4 +1,4 @@
-//! The change streams of a daemon's embedded tablets, for a next replica. Tablet servers serve theirs themselves.
+//! Serves the change streams of a daemon's embedded tablets to a downstream replica. Tablet servers serve their own.
 
 use super::Inspect;
 use crate::applier::local::LocalTables;
@@ -15,7 +15,7 @@ impl EmbeddedChanges {
         self.0.local_tables().map_err(|error| ChangeLogError::Unavailable(error.message))
     }
 
-    fn of(&self, tablet: &str) -> Result<Arc<dyn ChangeLog>, ChangeLogError> {
+    fn change_log(&self, tablet: &str) -> Result<Arc<dyn ChangeLog>, ChangeLogError> {
         let found = self.tables()?.change_logs().into_iter().find(|(name, _)| name == tablet);
         found.map(|(_, log)| log).ok_or_else(|| ChangeLogError::NotFound(tablet.to_owned()))
     }
@@ -32,23 +32,23 @@ impl ChangeLog for EmbeddedChanges {
     }
 
     async fn read(&self, request: ReadChanges) -> Result<ChangePage, ChangeLogError> {
-        self.of(&request.tablet)?.read(request).await
+        self.change_log(&request.tablet)?.read(request).await
     }
 
     fn history(&self, tablet: &str, earlier: &str) -> Result<(String, Option<OpId>), ChangeLogError> {
-        self.of(tablet)?.history(tablet, earlier)
+        self.change_log(tablet)?.history(tablet, earlier)
     }
 
     async fn subscribe(&self, tablet: &str, reader: Option<String>) -> Result<SubscribeResponse, ChangeLogError> {
-        let subscribed = self.of(tablet)?.subscribe(tablet, reader).await?;
-        // The tablet may have kept no WAL until now, and then does not know the newest commit that it has applied.
+        let subscribed = self.change_log(tablet)?.subscribe(tablet, reader).await?;
+        // The tablet may not have retained any WAL until now, in which case it does not know the newest commit that it has applied.
         let newest =
             self.tables()?.newest_commit().await.map_err(|error| ChangeLogError::Unavailable(error.message))?;
         Ok(SubscribeResponse { since: subscribed.since.max(newest.to_u64()).max(1), ..subscribed })
     }
 
     async fn rows(&self, request: GetRowsRequest) -> Result<GetRowsResponse, ChangeLogError> {
-        self.of(&request.tablet)?.rows(request).await
+        self.change_log(&request.tablet)?.rows(request).await
     }
 
     async fn check_transactions(
@@ -56,6 +56,6 @@ impl ChangeLog for EmbeddedChanges {
         tablet: &str,
         transactions: Vec<SourceTransactionId>,
     ) -> Result<NotRunning, ChangeLogError> {
-        self.of(tablet)?.check_transactions(tablet, transactions).await
+        self.change_log(tablet)?.check_transactions(tablet, transactions).await
     }
 }

@@ -1,14 +1,13 @@
-//! What `untorn check --connect` asks the servers that a configuration names: whether they answer, and whether they
-//! have what the configuration says they have. All of them at once, every finding told.
+//! The checks of `untorn check --connect`: whether the configured servers respond, and whether they match the configuration. Servers are queried concurrently, and every finding is reported.
 
 mod cdc;
-mod rehearsal;
+mod dry_run;
 
 use super::client::AdminClient;
 use super::status::StreamCondition;
 use crate::access::{Address, ClientFiles, ClientKeys};
 use crate::config::{
-    DaemonConfig, Fault, Faults, GrpcTabletConfig, LeaderConfig, PostgresReplicaConfig, PostgresSourceConfig,
+    DaemonConfig, ConfigError, ConfigErrors, GrpcTabletConfig, LeaderConfig, PostgresReplicaConfig, PostgresSourceConfig,
     PostgresTabletConfig, ReplicaConfig, SourceConfig,
 };
 use crate::coordinator::{Coordinator, Refused};
@@ -18,10 +17,10 @@ use crate::proto::transaction::GetTransactionRecordRequest;
 use crate::proto::transaction::transaction_service_client::TransactionServiceClient;
 use crate::proto::transport::describe;
 use crate::record::TableSchema;
-use crate::source::postgres::{Checked, CitusMember, GidPattern, GidWatch, PostgresSource, SourceOptions};
+use crate::source::postgres::{SourceCheck, CitusMember, GidPattern, GidWatch, PostgresSource, SourceOptions};
 use crate::tablet::TabletLeader;
 use crate::tablet::grpc::GrpcTablet;
-use crate::tablet::postgres::servers::Misplaced;
+use crate::tablet::postgres::servers::PlacementError;
 use crate::tablet::postgres::{self as replica, MissingPolicy, Types};
 use futures::future::join_all;
 use std::collections::BTreeSet;
@@ -31,67 +30,66 @@ use tokio::time::timeout;
 use tonic::Code;
 use tonic::transport::Channel;
 
-/// How long one server may take to answer.
-const ANSWER: Duration = Duration::from_secs(5);
+/// How long one server may take to respond.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What the servers said.
+/// The results of checking the servers.
 #[derive(Default, Debug, serde::Serialize)]
-pub struct ServerAnswers {
-    /// What they lack, each by its key, with how to mend it.
-    pub faults: Faults,
-    /// What is worth a mention and no fault.
-    pub warnings: Faults,
-    /// What each PostgreSQL server is and publishes, or what each tablet of a CDC service sends, one line each.
+pub struct ConnectReport {
+    /// The errors, each with its configuration key and its remedy.
+    pub faults: ConfigErrors,
+    /// Findings that are worth mentioning but are not errors.
+    pub warnings: ConfigErrors,
+    /// One summary line for each PostgreSQL server (what it is and publishes) or CDC service tablet (what it sends).
     pub servers: Vec<String>,
 }
 
-/// Asks every server, all of them at once. `log` is what the data folder's log knows, where that can be told: a slot that it
-/// never made is not this configuration's.
-pub async fn ask(config: &DaemonConfig, log: Option<&Coordinator>) -> ServerAnswers {
-    let mut answers = ServerAnswers::default();
+/// Checks every configured server. `log` is the state of the data directory's transaction log, if available: a slot that the log has no record of creating does not belong to this configuration.
+pub async fn check_servers(config: &DaemonConfig, log: Option<&Coordinator>) -> ConnectReport {
+    let mut report = ConnectReport::default();
     if let ReplicaConfig::Grpc(tablets) = &config.replica {
-        answers.ask_tablet_servers(tablets).await;
+        report.check_tablet_servers(tablets).await;
     }
     let (mut tables, mut slotless) = (Vec::new(), Vec::new());
     if let SourceConfig::Postgres(source) = &config.source {
-        (tables, slotless) = answers.ask_postgres_sources(source, log).await;
+        (tables, slotless) = report.check_postgres_sources(source, log).await;
     }
     if let ReplicaConfig::Postgres(server) = &config.replica {
         let mut types = Types::new();
         if let SourceConfig::Postgres(source) = &config.source {
-            // One that cannot be asked has its fault already.
+            // An error has already been reported for any server that cannot be queried.
             let targets = source.tablets.iter().filter_map(|tablet| {
                 Target::parse(&tablet.name, tablet.url.expose(), tablet.password_file.clone()).ok()
             });
             let targets: Vec<Target> = targets.collect();
             types.extend(join_all(targets.iter().map(replica::types)).await.into_iter().flatten().flatten());
         }
-        let shows = answers.replica(server, &mut tables, &types).await;
+        let visible_sources = report.check_replica(server, &mut tables, &types).await;
         for PostgresTabletConfig { name, slot, .. } in
-            slotless.into_iter().filter(|tablet| shows.contains(&tablet.name))
+            slotless.into_iter().filter(|tablet| visible_sources.contains(&tablet.name))
         {
             let what = format!(
                 "slot {slot:?} is gone, and the replica shows transactions of {name:?}: what came since is not sent again"
             );
-            answers.faults.push(config.source.key(), what, "start over with a new copy, as `untorn status` says");
+            report.faults.push(config.source.key(), what, "start over with a new copy, as `untorn status` says");
         }
     }
-    if let LeaderConfig::At { urls, tls } = &config.leader {
-        answers.ask_leaders(urls, tls.as_ref()).await;
+    if let LeaderConfig::Remote { urls, tls } = &config.leader {
+        report.check_leaders(urls, tls.as_ref()).await;
     }
     if let SourceConfig::Cdc(tablets) = &config.source {
-        answers.judge_cdc_services(tablets, log).await;
+        report.check_cdc_services(tablets, log).await;
     }
-    answers.leaving(config).await;
-    answers.removed(config, log);
-    answers
+    report.check_running_daemon(config).await;
+    report.warn_about_removed_sources(config, log);
+    report
 }
 
-async fn postgres(
+async fn check_postgres_source(
     source: &PostgresSourceConfig,
     tablet: &PostgresTabletConfig,
     gid_watch: GidWatch,
-) -> Result<Checked, String> {
+) -> Result<SourceCheck, String> {
     let gids = GidPattern::parse(source.gid_pattern.as_deref().unwrap_or_default())?;
     let options = SourceOptions {
         name: tablet.name.clone(),
@@ -107,60 +105,59 @@ async fn postgres(
     PostgresSource::new(options)?.check().await.map_err(|error| error.to_string())
 }
 
-impl ServerAnswers {
-    /// Whether one of these daemons leads.
-    async fn ask_leaders(&mut self, urls: &[String], tls: Option<&ClientFiles>) {
-        let answers = urls.iter().zip(join_all(urls.iter().map(|url| leads(url, tls))).await);
-        let errors = answers.map(|(url, answer)| Some(format!("{url} does not answer: {}", answer.err()?)));
+impl ConnectReport {
+    /// Checks that one of these daemons is the leader.
+    async fn check_leaders(&mut self, urls: &[String], tls: Option<&ClientFiles>) {
+        let results = urls.iter().zip(join_all(urls.iter().map(|url| check_leader(url, tls))).await);
+        let errors = results.map(|(url, result)| Some(format!("{url} does not answer: {}", result.err()?)));
         if let Some(errors) = errors.collect::<Option<Vec<_>>>() {
             self.faults.push("leader.url", errors.join("; "), "start the leader, or correct the URL");
         }
     }
 
-    /// Whether tablet servers serve the replica's tablets.
-    async fn ask_tablet_servers(&mut self, tablets: &[GrpcTabletConfig]) {
-        for (i, answer) in join_all(tablets.iter().map(serves)).await.into_iter().enumerate() {
-            if let Err(error) = answer {
-                let mend = "start the server, or correct the name or the URL";
-                self.faults.push(&format!("replica.tablets[{i}].url"), error, mend);
+    /// Checks that the tablet servers serve the replica's tablets.
+    async fn check_tablet_servers(&mut self, tablets: &[GrpcTabletConfig]) {
+        for (i, result) in join_all(tablets.iter().map(check_tablet_server)).await.into_iter().enumerate() {
+            if let Err(error) = result {
+                let remedy = "start the server, or correct the name or the URL";
+                self.faults.push(&format!("replica.tablets[{i}].url"), error, remedy);
             }
         }
     }
 
-    /// Asks the source's PostgreSQL servers; answers their tables, and which of them have no slot.
-    async fn ask_postgres_sources<'a>(
+    /// Checks the PostgreSQL source servers. Returns their tables, and the servers that have no slot.
+    async fn check_postgres_sources<'a>(
         &mut self,
         source: &'a PostgresSourceConfig,
         log: Option<&Coordinator>,
     ) -> (Vec<TableSchema>, Vec<&'a PostgresTabletConfig>) {
         let gids = GidWatch::default();
-        let answers = join_all(source.tablets.iter().map(|tablet| postgres(source, tablet, gids.clone()))).await;
-        if let Some(remark) = gids.remark() {
+        let results = join_all(source.tablets.iter().map(|tablet| check_postgres_source(source, tablet, gids.clone()))).await;
+        if let Some(remark) = gids.warning() {
             self.warnings.push("source.gid_pattern", remark, "name the part of the gids that their branches share");
         }
-        for (i, (tablet, answer)) in source.tablets.iter().zip(&answers).enumerate() {
-            if let (Some(log), Ok(Checked { slot_read: Some(is_read), .. })) = (log, answer) {
-                self.foreign_slot(&format!("{}[{i}].slot", source.key), log, tablet, *is_read);
+        for (i, (tablet, result)) in source.tablets.iter().zip(&results).enumerate() {
+            if let (Some(log), Ok(SourceCheck { slot_active: Some(is_read), .. })) = (log, result) {
+                self.check_slot_owner(&format!("{}[{i}].slot", source.key), log, tablet, *is_read);
             }
         }
-        let pairs = source.tablets.iter().zip(&answers);
-        let slotless = pairs.filter(|(_, answer)| answer.as_ref().is_ok_and(|checked| checked.slotless));
+        let pairs = source.tablets.iter().zip(&results);
+        let slotless = pairs.filter(|(_, result)| result.as_ref().is_ok_and(|checked| checked.lacks_slot));
         let slotless = slotless.map(|(tablet, _)| tablet).collect();
-        (self.compare_all(source, answers), slotless)
+        (self.compare_all(source, results), slotless)
     }
 
-    /// A slot that the folder's log never made: `run` would not read it. One that is being read has its untorn elsewhere, which is
-    /// no fault where only the servers are checked.
-    fn foreign_slot(&mut self, key: &str, log: &Coordinator, tablet: &PostgresTabletConfig, is_read: bool) {
-        let found = format!("slot {:?}{}", tablet.slot, if is_read { ", which is being read now," } else { "" });
-        if let Err(Refused::ForeignSlot(foreign)) = log.owns_slot(&tablet.name, &found) {
-            let list = if is_read { &mut self.warnings } else { &mut self.faults };
+    /// Reports a slot that this transaction log did not create, which `run` would refuse to read. An active slot belongs to an untorn running elsewhere, so it is only a warning: the user may be checking just the servers.
+    fn check_slot_owner(&mut self, key: &str, log: &Coordinator, tablet: &PostgresTabletConfig, is_active: bool) {
+        let found = format!("slot {:?}{}", tablet.slot, if is_active { ", which is being read now," } else { "" });
+        if let Err(Refused::ForeignSlot(foreign)) = log.check_slot_owner(&tablet.name, &found) {
+            let list = if is_active { &mut self.warnings } else { &mut self.faults };
             list.push(key, foreign.to_string(), foreign.remedy());
         }
     }
 
-    /// The rows of a source server that the log has and this configuration lacks.
-    fn removed(&mut self, config: &DaemonConfig, log: Option<&Coordinator>) {
+    /// Warns about the rows of source servers that are in the transaction log but no longer in the configuration.
+    fn warn_about_removed_sources(&mut self, config: &DaemonConfig, log: Option<&Coordinator>) {
         let names = config.source.names();
         let names: Vec<&str> = names.iter().map(AsRef::as_ref).collect();
         let log = log.filter(|_| matches!(config.replica, ReplicaConfig::Postgres(_)) && !names.is_empty());
@@ -172,24 +169,23 @@ impl ServerAnswers {
         }
     }
 
-    /// Where the daemon runs that this configuration is to be the next one of, it knows which source tablets leave, and which it could
-    /// not go on with. (Where it does not run, or asks who calls, the start says it.)
-    async fn leaving(&mut self, config: &DaemonConfig) {
+    /// Queries the running daemon that this configuration is meant for. Warns about its problems, its stopped streams, and the source tablets that this configuration would remove. If the daemon is not running or requires authentication, these are reported at startup instead.
+    async fn check_running_daemon(&mut self, config: &DaemonConfig) {
         let (listen, names) = (&config.admin, config.source.names());
         if listen.tls.is_some() || names.is_empty() {
             return;
         }
         let url = format!("http://{}", listen.address);
         let status = async { AdminClient::connect(&url).await?.status().await };
-        let Ok(Ok(status)) = timeout(ANSWER, status).await else { return };
+        let Ok(Ok(status)) = timeout(RESPONSE_TIMEOUT, status).await else { return };
         for warning in status.warnings {
             self.warnings.push("source", format!("the daemon at {url} says: {warning}"), "look at it there");
         }
         for problem in status.problems.iter().take(limits::PROBLEMS_PRINTED) {
-            self.warnings.push("source", format!("the daemon at {url} says: {}", problem.what()), "see untorn status");
+            self.warnings.push("source", format!("the daemon at {url} says: {}", problem.description()), "see untorn status");
         }
         for stream in status.streams.iter().filter(|stream| stream.state == StreamCondition::Stopped) {
-            let cause = stream.cause.as_ref().map_or_else(|| "it does not say why".to_owned(), |cause| cause.what());
+            let cause = stream.cause.as_ref().map_or_else(|| "it does not say why".to_owned(), |cause| cause.description());
             self.warnings.push(
                 config.source.key(),
                 format!("the daemon at {url} has stopped {:?}: {cause}", stream.name),
@@ -197,37 +193,37 @@ impl ServerAnswers {
             );
         }
         if matches!(config.source, SourceConfig::Cdc(_)) {
-            // Its streams never leave.
+            // Streams of a CDC source are never removed.
             return;
         }
-        let stay = matches!(config.replica, ReplicaConfig::Postgres(_));
+        let rows_remain = matches!(config.replica, ReplicaConfig::Postgres(_));
         let rows =
-            if stay { "stay as they are until their table is copied again" } else { "are not seen from then on" };
-        for gone in status.streams.iter().filter(|stream| names.iter().all(|name| *name != stream.name)) {
+            if rows_remain { "stay as they are until their table is copied again" } else { "are not seen from then on" };
+        for removed in status.streams.iter().filter(|stream| names.iter().all(|name| *name != stream.name)) {
             self.warnings.push(
                 config.source.key(),
                 format!(
                     "the daemon at {url} has source tablet {:?}, which is not named here: at its next start that leaves, its rows \
                      {rows}, and what it had prepared is discarded; its slot stays on its server",
-                    gone.name
+                    removed.name
                 ),
                 format!(
                     "leave the entry in, or stop the daemon and run `untorn source drop --config FILE --server {}` before you \
                      take it out",
-                    gone.name
+                    removed.name
                 ),
             );
         }
     }
 
-    /// Asks the replica's servers about the tables that each is to have, and answers which source tablets they show.
-    async fn replica(
+    /// Checks each replica server against the tables placed on it. Returns the source tablets whose transactions are visible there.
+    async fn check_replica(
         &mut self,
         config: &PostgresReplicaConfig,
         tables: &mut Vec<TableSchema>,
         types: &Types,
     ) -> BTreeSet<String> {
-        let mut shows = BTreeSet::new();
+        let mut visible_sources = BTreeSet::new();
         tables.sort_by(|a, b| a.name.cmp(&b.name));
         tables.dedup_by(|a, b| a.name == b.name);
         let missing = MissingPolicy {
@@ -238,54 +234,54 @@ impl ServerAnswers {
         let placement = config.placement();
         let mut placed: Vec<Vec<TableSchema>> = config.servers.iter().map(|_| Vec::new()).collect();
         for table in tables.iter() {
-            match placement.of(table) {
+            match placement.sharding_of(table) {
                 Ok(places) => places.servers().iter().for_each(|server| placed[*server].push(table.clone())),
-                Err(Misplaced { key, what, mend }) => self.faults.push(&key, what, mend),
+                Err(PlacementError { key, what, remedy: mend }) => self.faults.push(&key, what, mend),
             }
         }
         for (i, (server, placed)) in config.servers.iter().zip(placed).enumerate() {
             let key = format!("{}[{i}]", config.key);
-            let answer = match Target::parse(&server.name, server.url.expose(), server.password_file.clone()) {
+            let result = match Target::parse(&server.name, server.url.expose(), server.password_file.clone()) {
                 Ok(target) => replica::check(&target, &placed, types, missing, config.servers.len() > 1).await,
                 Err(error) => Err(error),
             };
-            match answer {
+            match result {
                 Err(error) => self.faults.push(&format!("{key}.url"), error, "check the server and the URL"),
                 Ok(checked) => {
-                    self.found(&key, &checked.findings);
+                    self.add_findings(&key, &checked.findings);
                     self.servers.push(checked.summary);
-                    shows.extend(checked.shows);
+                    visible_sources.extend(checked.source_tablets);
                 }
             }
         }
-        shows
+        visible_sources
     }
 
-    fn found(&mut self, key: &str, findings: &[Finding]) {
-        for Finding { fault, text, sql } in findings {
-            let mend = match (sql.is_empty(), fault) {
+    fn add_findings(&mut self, key: &str, findings: &[Finding]) {
+        for Finding { is_error: fault, text, sql } in findings {
+            let remedy = match (sql.is_empty(), fault) {
                 (false, _) => "run there:",
                 (true, true) => "change it at the server",
                 (true, false) => "untorn runs anyway",
             };
-            let found = Fault { key: key.to_owned(), what: text.clone(), mend: mend.to_owned(), sql: sql.clone() };
-            if *fault { self.faults.add(found) } else { self.warnings.add(found) }
+            let entry = ConfigError { key: key.to_owned(), what: text.clone(), mend: remedy.to_owned(), sql: sql.clone() };
+            if *fault { self.faults.add(entry) } else { self.warnings.add(entry) }
         }
     }
 
-    /// Sorts what the PostgreSQL servers said, and compares them with each other; answers the tables that they have.
+    /// Records the findings of the PostgreSQL source servers and compares the servers with each other. Returns their tables.
     fn compare_all(
         &mut self,
         source: &PostgresSourceConfig,
-        answers: Vec<Result<Checked, String>>,
+        results: Vec<Result<SourceCheck, String>>,
     ) -> Vec<TableSchema> {
         let mut servers = Vec::new();
-        for (i, answer) in answers.into_iter().enumerate() {
+        for (i, result) in results.into_iter().enumerate() {
             let key = format!("{}[{i}]", source.key);
-            match answer {
+            match result {
                 Err(error) => self.faults.push(&format!("{key}.url"), error, "check the server and the URL"),
                 Ok(checked) => {
-                    self.found(&key, &checked.findings);
+                    self.add_findings(&key, &checked.findings);
                     if !checked.summary.is_empty() {
                         self.servers.push(checked.summary.clone());
                     }
@@ -293,25 +289,25 @@ impl ServerAnswers {
                 }
             }
         }
-        for (place, (i, one)) in servers.iter().enumerate() {
-            for (j, other) in &servers[..place] {
+        for (index, (i, one)) in servers.iter().enumerate() {
+            for (j, other) in &servers[..index] {
                 self.compare(source, (*j, other), (*i, one));
             }
         }
         let nodes =
             servers.iter().filter_map(|(i, checked)| Some((&*source.tablets[*i].name, checked.citus.as_ref()?)));
-        for (what, mend) in CitusMember::compare(&nodes.collect::<Vec<_>>()) {
-            self.faults.push(&source.key, what, mend);
+        for (what, remedy) in CitusMember::compare(&nodes.collect::<Vec<_>>()) {
+            self.faults.push(&source.key, what, remedy);
         }
         servers.into_iter().flat_map(|(_, checked)| checked.tables).collect()
     }
 
-    /// Two servers side by side: are they two, and do their clocks agree?
-    fn compare(&mut self, source: &PostgresSourceConfig, (i, one): (usize, &Checked), (j, other): (usize, &Checked)) {
+    /// Checks that two servers are distinct and that their clocks agree.
+    fn compare(&mut self, source: &PostgresSourceConfig, (i, one): (usize, &SourceCheck), (j, other): (usize, &SourceCheck)) {
         let (first, key) = (&source.tablets[i].name, format!("{}[{j}]", source.key));
         if !one.system.is_empty() && one.system == other.system {
             let (system, database) = (&one.system, &one.database);
-            match (one.started == other.started, one.database == other.database) {
+            match (one.started_at == other.started_at, one.database == other.database) {
                 (true, true) => self.faults.push(
                     &format!("{key}.url"),
                     format!("this is the same database as {first:?}'s: {database:?} of cluster {system}"),
@@ -339,8 +335,8 @@ impl ServerAnswers {
             }
         }
         if let (Some(here), Some(there)) = (one.clock, other.clock) {
-            let apart = here.differs(there);
-            if apart > source.clock_skew {
+            let skew = here.min_difference(there);
+            if skew > source.clock_skew {
                 let allowed = source.clock_skew.as_millis();
                 self.faults.push(
                     "source.clock_skew",
@@ -348,7 +344,7 @@ impl ServerAnswers {
                         "the clocks of {first:?} and {:?} differ by {} ms at least, and {allowed} ms are allowed: uses of \
                          one gid may be taken for each other",
                         source.tablets[j].name,
-                        apart.as_millis()
+                        skew.as_millis()
                     ),
                     "set the clocks right (NTP), or raise it above the difference",
                 );
@@ -357,33 +353,32 @@ impl ServerAnswers {
     }
 }
 
-/// Whether a tablet server serves the tablet of this name; nobody has to have written to it yet.
-async fn serves(tablet: &GrpcTabletConfig) -> Result<(), String> {
+/// Checks that a tablet server serves the tablet with this name. The tablet need not have been written to yet.
+async fn check_tablet_server(tablet: &GrpcTabletConfig) -> Result<(), String> {
     let GrpcTabletConfig { name, url, tls, .. } = tablet;
     let server = address(url, tls.as_ref())?;
-    let asked = async {
+    let request = async {
         GrpcTablet::new(server, name)
             .map_err(|error| error.to_string())?
             .stats()
             .await
             .map_err(|error| error.to_string())
     };
-    let answer = timeout(ANSWER, asked).await.unwrap_or_else(|late| Err(late.to_string()));
-    answer.map(|_| ()).map_err(|error| format!("{url} does not serve tablet {name:?}: {error}"))
+    let result = timeout(RESPONSE_TIMEOUT, request).await.unwrap_or_else(|late| Err(late.to_string()));
+    result.map(|_| ()).map_err(|error| format!("{url} does not serve tablet {name:?}: {error}"))
 }
 
-/// Whether a transaction leader answers. It is asked for a transaction that nobody has, because a connection alone says
-/// nothing: who is turned away hears of it with the first answer.
-async fn leads(url: &str, tls: Option<&ClientFiles>) -> Result<(), String> {
-    let mut client = TransactionServiceClient::new(reach(url, tls).await?);
-    let asked = timeout(ANSWER, client.get_transaction_record(GetTransactionRecordRequest::default())).await;
-    match asked.map_err(|late| late.to_string())? {
+/// Checks that a transaction leader responds, by requesting a transaction that does not exist. Connecting alone proves nothing, because a rejected client learns of it only with the first response.
+async fn check_leader(url: &str, tls: Option<&ClientFiles>) -> Result<(), String> {
+    let mut client = TransactionServiceClient::new(open_channel(url, tls).await?);
+    let response = timeout(RESPONSE_TIMEOUT, client.get_transaction_record(GetTransactionRecordRequest::default())).await;
+    match response.map_err(|elapsed| elapsed.to_string())? {
         Err(status) if status.code() != Code::NotFound => Err(describe(&status)),
         _ => Ok(()),
     }
 }
 
-async fn reach(url: &str, tls: Option<&ClientFiles>) -> Result<Channel, String> {
+async fn open_channel(url: &str, tls: Option<&ClientFiles>) -> Result<Channel, String> {
     address(url, tls)?.connect().await
 }
 

@@ -1,7 +1,7 @@
-//! A daemon on a shared log as its admin interface shows it: its applier while it leads, and always who else is there.
+//! The admin view of a daemon on a shared transaction log: its applier while it is the leader, and at all times the other daemons.
 
 use super::explain::Explanation;
-use super::inspected::Inspected;
+use super::inspected::InspectedApplier;
 use super::scan::{Scan, ScanAt, ScanError};
 use super::status::{DaemonRole, Status, TransactionCounts};
 use super::verify::{Event, VerifyError};
@@ -13,27 +13,27 @@ use crate::standby::CandidateView;
 use async_trait::async_trait;
 use futures::stream::{self, BoxStream, StreamExt};
 
-/// A daemon that leads or stands by, to be asked by people.
-pub struct Elected {
+/// The admin view of a daemon that is either the leader or a standby.
+pub struct ElectedDaemon {
     view: CandidateView,
-    lsn: bool,
+    uses_lsn: bool,
     gauges: gauges::Gauges,
 }
 
-impl Elected {
-    /// `lsn` says that positions are PostgreSQL's.
+impl ElectedDaemon {
+    /// `uses_lsn` is whether stream positions are PostgreSQL LSNs.
     #[must_use]
-    pub fn new(view: CandidateView, lsn: bool) -> Self {
-        Self { view, lsn, gauges: gauges::Gauges::default() }
+    pub fn new(view: CandidateView, uses_lsn: bool) -> Self {
+        Self { view, uses_lsn, gauges: gauges::Gauges::default() }
     }
 
-    /// Its applier, or whom to ask instead.
-    fn leading(&self) -> Result<Inspected, String> {
-        self.applier().map(|inspector| Inspected::new(inspector, self.lsn))
+    /// Returns this daemon's applier, or a message that names the leader.
+    fn leading(&self) -> Result<InspectedApplier, String> {
+        self.applier().map(|inspector| InspectedApplier::new(inspector, self.uses_lsn))
     }
 
-    /// For readers: what they see never goes back, also when they come from the successor.
-    fn surely_leading(&self) -> Result<Inspected, String> {
+    /// Like `leading`, but fails unless leadership is confirmed. Used for reads, which must never go back in time, even for a client that has already read from a successor.
+    fn confirmed_leading(&self) -> Result<InspectedApplier, String> {
         let applier = self.leading()?;
         if !self.view.is_up_to_date() {
             return Err("this daemon does not know whether it still leads; try again".into());
@@ -43,7 +43,7 @@ impl Elected {
 }
 
 #[async_trait]
-impl Inspect for Elected {
+impl Inspect for ElectedDaemon {
     async fn status(&self) -> Status {
         let leadership = Some(self.view.roster());
         match self.leading() {
@@ -64,7 +64,7 @@ impl Inspect for Elected {
         }
     }
 
-    /// A standby is ready when it could take over: a rolling upgrade waits for that before it stops the leader.
+    /// A standby is ready when it is able to take over. A rolling upgrade waits for that before it stops the leader.
     async fn readiness(&self) -> Result<String, String> {
         if let Ok(applier) = self.leading() {
             return applier.readiness().await;
@@ -89,7 +89,7 @@ impl Inspect for Elected {
         self.leading().map(|applier| applier.wal_retained()).unwrap_or_default()
     }
 
-    fn elsewhere(&self) -> Option<String> {
+    fn redirect(&self) -> Option<String> {
         self.applier().err()
     }
 
@@ -104,11 +104,11 @@ impl Inspect for Elected {
     }
 
     async fn scan(&self, table: &str, at: ScanAt) -> Result<Scan, ScanError> {
-        self.surely_leading().map_err(ScanError::NotReady)?.scan(table, at).await
+        self.confirmed_leading().map_err(ScanError::NotReady)?.scan(table, at).await
     }
 
     fn local_tables(&self) -> Result<LocalTables, LocalError> {
-        self.surely_leading().map_err(|why| Reason::Unavailable.error(why))?.local_tables()
+        self.confirmed_leading().map_err(|reason| Reason::Unavailable.error(reason))?.local_tables()
     }
 
     fn applier(&self) -> Result<Inspector, String> {
@@ -125,7 +125,7 @@ impl Inspect for Elected {
     }
 
     async fn recopy(&self, tablet: Option<&str>, table: Option<&str>) -> Result<Vec<(String, String)>, RecopyError> {
-        self.leading().map_err(RecopyError::NotHere)?.recopy(tablet, table).await
+        self.leading().map_err(RecopyError::NotLeader)?.recopy(tablet, table).await
     }
 
     async fn verify_tables(&self) -> Result<Vec<String>, VerifyError> {
@@ -135,7 +135,7 @@ impl Inspect for Elected {
     fn verify(&self, table: &str) -> BoxStream<'static, Result<Event, VerifyError>> {
         match self.leading() {
             Ok(applier) => applier.verify(table),
-            Err(elsewhere) => stream::iter([Err(VerifyError::NotReady(elsewhere))]).boxed(),
+            Err(redirect) => stream::iter([Err(VerifyError::NotReady(redirect))]).boxed(),
         }
     }
 }

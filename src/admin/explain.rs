@@ -1,4 +1,4 @@
-//! Why a transaction waits: what `untorn explain` and `/explain/{txn}` say (rule "say why").
+//! Why a transaction is waiting, as reported by `untorn explain` and `/explain/{txn}` (rule "say why").
 
 use super::status::Position;
 use super::table::TextTable;
@@ -7,16 +7,16 @@ use crate::postgres::timestamp;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// One involved source tablet.
+/// A source tablet that is involved in the transaction.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct InvolvedSourceTablet {
     pub tablet: String,
     /// Whether its Applying record has arrived.
     pub applying: bool,
     pub records: u64,
-    /// Write records that the source says there are, where it does.
+    /// The number of write records that the source announced, if it did.
     pub expected: Option<u64>,
-    /// How far its stream is durable.
+    /// The durable position of its stream.
     pub position: Position,
     pub lag_seconds: f64,
 }
@@ -25,13 +25,13 @@ pub struct InvolvedSourceTablet {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct WaitsFor {
     pub cause: Cause,
-    /// The stream (under `apply` and `back-pressure`: the replica tablet) that it waits for.
+    /// The stream that the transaction waits for or, for `apply` and `back-pressure`, the replica tablet.
     pub tablet: Option<String>,
-    /// One sentence a person understands.
+    /// A human-readable sentence.
     pub text: String,
 }
 
-/// Where a transaction stands.
+/// The state of a transaction, and what it waits for.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Explanation {
     pub transaction: String,
@@ -43,16 +43,16 @@ pub struct Explanation {
     pub commit_known: bool,
     /// The source tablets known to be involved.
     pub involved: Vec<InvolvedSourceTablet>,
-    /// What it waits for; `None` when nothing does.
+    /// What it waits for, if anything.
     pub waits_for: Option<WaitsFor>,
-    /// How many transactions wait behind it.
+    /// The number of transactions that it blocks.
     pub behind_it: u64,
 }
 
 impl Explanation {
-    /// As it is printed, with the time since when, told at `now` in microseconds since 1970.
+    /// Formats the explanation with the UTC time at which the status began. `now` is in microseconds since the Unix epoch.
     #[must_use]
-    pub fn told_at(&self, now: u64) -> String {
+    pub fn format_at(&self, now: u64) -> String {
         let since = now.saturating_sub((self.since_seconds * 1e6) as u64) / 1_000_000 * 1_000_000;
         let text = self.to_string();
         let (head, rest) = text.split_once('\n').unwrap_or((&text, ""));
@@ -61,7 +61,7 @@ impl Explanation {
 }
 
 impl fmt::Display for Explanation {
-    /// For people: what it is, what it waits for, a table of the involved tablets.
+    /// Prints the transaction's status, what it waits for, and a table of the involved tablets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let commit = if self.commit_known { "commit known" } else { "commit not known" };
         writeln!(
@@ -171,8 +171,8 @@ shard-a  yes       3 of 3   0/10      0.5 s
 shard-b  no        0        1.2       9.0 s
 ";
         assert_eq!(sample().to_string(), text);
-        let told = sample().told_at(1_798_011_613_400_000);
+        let formatted = sample().format_at(1_798_011_613_400_000);
         let head = "x12 (order-4711) is WAITING_TO_COMMIT for 1.5 s, commit known, since 2026-12-23 07:40:11 UTC\n";
-        assert_eq!(told.strip_prefix(head), text.split_once('\n').map(|(_, rest)| rest));
+        assert_eq!(formatted.strip_prefix(head), text.split_once('\n').map(|(_, rest)| rest));
     }
 }

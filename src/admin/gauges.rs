@@ -1,9 +1,9 @@
-//! The gauges that show the status model: set when somebody scrapes, from the same answer that `status` prints.
+//! The gauges derived from the status model. They are set on every scrape, from the same data that `status` prints.
 
 use super::replication::{Replication, ReplicationState};
 use super::status::{DaemonRole, Status, StreamCondition, TableState};
 use crate::metrics::{
-    BUDGET, BUDGET_FREE, BUDGET_USED, EPOCH, HELD_BY_NOBODY, KIND, LEADER_KNOWN, LEADER_SINCE, OLDEST_WAITING,
+    BUDGET, BUDGET_FREE, BUDGET_USED, EPOCH, NO_STREAM, KIND, LEADER_KNOWN, LEADER_SINCE, OLDEST_WAITING,
     PROBLEMS, PROVISIONAL_OLDEST, READY, REPLICATION_STATE, ROLE, ROLE_INFO, SAFE_TIME, SAFE_TIME_HELD, SAFE_TIME_LAG,
     STANDBYS, STATE, STATUS, STREAM, STREAM_CHECKPOINTED, STREAM_COPY_FAILING, STREAM_DURABLE, STREAM_LAG,
     STREAM_RECEIVED, STREAM_STATE, TABLES, TRANSACTIONS, WITHDRAWN,
@@ -13,7 +13,7 @@ use ::metrics::gauge;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 
-/// The gauges of a process whose streams come and go: it knows which were set last.
+/// The gauges of a process whose set of streams can change. Remembers which streams were last reported, in order to clear the removed ones.
 #[derive(Default)]
 pub struct Gauges(Mutex<BTreeSet<String>>);
 
@@ -21,19 +21,19 @@ impl Gauges {
     pub fn set(&self, status: &Status) {
         set(status);
         let names: BTreeSet<_> = status.streams.iter().map(|stream| stream.name.clone()).collect();
-        std::mem::replace(&mut *self.0.lock(), names.clone()).difference(&names).for_each(|ended| clear(ended));
+        std::mem::replace(&mut *self.0.lock(), names.clone()).difference(&names).for_each(|removed| clear(removed));
     }
 }
 
-/// Sets every gauge that the status model knows.
+/// Sets every gauge that is derived from the status model.
 pub fn set(status: &Status) {
-    let Replication { state: now, troubles, .. } = Replication::of(status);
+    let Replication { state: current, troubles, .. } = Replication::of(status);
     for state in ReplicationState::ALL {
-        gauge!(REPLICATION_STATE, STATE => state.to_string()).set(one_if(state == now));
+        gauge!(REPLICATION_STATE, STATE => state.to_string()).set(one_if(state == current));
     }
     for kind in Kind::ALL {
         gauge!(PROBLEMS, KIND => kind.name())
-            .set(troubles.iter().filter(|trouble| trouble.kind == *kind).count() as f64);
+            .set(troubles.iter().filter(|problem| problem.kind == *kind).count() as f64);
     }
     // Only the leader knows the lag.
     let lag = |seconds: f64| if status.role == DaemonRole::Leader { seconds } else { WITHDRAWN };
@@ -47,16 +47,16 @@ pub fn set(status: &Status) {
         gauge!(STREAM_COPY_FAILING, STREAM => name()).set(one_if(stream.copy.is_interrupted()));
         set_state(&stream.name, Some(stream.state), status.held_by.as_ref() == Some(&stream.name));
     }
-    gauge!(SAFE_TIME_HELD, STREAM => HELD_BY_NOBODY).set(one_if(status.held_by.is_none()));
-    let held = &status.transactions;
+    gauge!(SAFE_TIME_HELD, STREAM => NO_STREAM).set(one_if(status.held_by.is_none()));
+    let counts = &status.transactions;
     for (label, count) in [
-        ("pending", held.pending),
-        ("waiting_to_commit", held.waiting_to_commit),
-        ("committed", held.committed_not_applied),
+        ("pending", counts.pending),
+        ("waiting_to_commit", counts.waiting_to_commit),
+        ("committed", counts.committed_not_applied),
     ] {
         gauge!(TRANSACTIONS, STATUS => label).set(count as f64);
     }
-    gauge!(OLDEST_WAITING).set(held.oldest_waiting_seconds);
+    gauge!(OLDEST_WAITING).set(counts.oldest_waiting_seconds);
     gauge!(SAFE_TIME).set(status.safe_time.map_or(0.0, |time| time.micros() as f64 / 1e6));
     gauge!(SAFE_TIME_LAG).set(lag(status.safe_time_lag_seconds));
     gauge!(READY).set(one_if(status.ready));
@@ -65,21 +65,21 @@ pub fn set(status: &Status) {
     }
     gauge!(EPOCH).set(status.epoch.0 as f64);
     if let Some(roster) = &status.leadership {
-        // One that only tries to take the log, again and again, must not silence the alert.
+        // A daemon that keeps trying and failing to take over the transaction log must not silence the alert.
         gauge!(LEADER_KNOWN).set(one_if(roster.other_leads() || status.role == DaemonRole::Leader));
         gauge!(LEADER_SINCE).set(roster.since_micros.map_or(0.0, |micros| micros as f64 / 1e6));
         gauge!(STANDBYS).set(roster.standbys.iter().filter(|standby| standby.obstacle.is_none()).count() as f64);
     }
 }
 
-/// A daemon that leads no more must raise no alarm by its applier's last numbers.
+/// Withdraws the applier's gauges, so that stale values raise no alert once the daemon is no longer the leader.
 pub fn clear_applier() {
     for name in [BUDGET, BUDGET_FREE, BUDGET_USED, PROVISIONAL_OLDEST] {
         gauge!(name).set(WITHDRAWN);
     }
 }
 
-/// A stream that has ended must raise no alarm by its last numbers.
+/// Withdraws a removed stream's gauges, so that stale values raise no alert.
 fn clear(name: &str) {
     for metric in [STREAM_RECEIVED, STREAM_DURABLE, STREAM_CHECKPOINTED, STREAM_LAG, STREAM_COPY_FAILING] {
         gauge!(metric, STREAM => name.to_owned()).set(WITHDRAWN);
@@ -94,18 +94,18 @@ fn set_tables(stream: &str, count: impl Fn(TableState) -> f64) {
     }
 }
 
-fn set_state(name: &str, now: Option<StreamCondition>, holds: bool) {
+fn set_state(name: &str, current: Option<StreamCondition>, holds_safe_time: bool) {
     for (state, label) in [
         (StreamCondition::Copying, "copying"),
         (StreamCondition::Running, "running"),
         (StreamCondition::Stopped, "stopped"),
         (StreamCondition::Waiting, "waiting"),
     ] {
-        gauge!(STREAM_STATE, STREAM => name.to_owned(), STATE => label).set(one_if(now == Some(state)));
+        gauge!(STREAM_STATE, STREAM => name.to_owned(), STATE => label).set(one_if(current == Some(state)));
     }
-    gauge!(SAFE_TIME_HELD, STREAM => name.to_owned()).set(one_if(holds));
+    gauge!(SAFE_TIME_HELD, STREAM => name.to_owned()).set(one_if(holds_safe_time));
 }
 
-fn one_if(holds: bool) -> f64 {
-    if holds { 1.0 } else { 0.0 }
+fn one_if(condition: bool) -> f64 {
+    if condition { 1.0 } else { 0.0 }
 }

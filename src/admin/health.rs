@@ -1,9 +1,6 @@
-//! Whether the process lives, and whether it does its part.
+//! Liveness and readiness probes.
 //!
-//! `/livez` says only that the process answers: whatever it waits for, a restart would not bring it sooner, and an error
-//! that a restart mends ends the process by itself. `/readyz` says that it does what it was configured for, and names what
-//! is missing: a leader serves reads at safe time, a puller is known to its leader with every stream, a tablet server
-//! serves. While it starts or drains, no process is ready.
+//! `/livez` reports only that the process responds. A restart would not speed up anything that it waits for, and after an error that a restart does fix, the process exits by itself. `/readyz` reports whether the process does what it was configured for, and otherwise names what is missing: a leader serves reads at safe time, a puller has registered every stream with its leader, and a tablet server serves. No process is ready while it is starting or draining.
 
 use super::Inspect;
 use axum::Router;
@@ -13,30 +10,30 @@ use axum::routing::get;
 use parking_lot::Mutex;
 use std::sync::Arc;
 
-/// Where a process is in its life, for all who ask.
+/// A shared handle to the process's lifecycle phase.
 #[derive(Clone, Default)]
 pub struct Health(Arc<Mutex<Phase>>);
 
-/// A process' phase. The command that runs it sets it; probes wait for it.
+/// The lifecycle phase of a process. The command that runs the process sets it, and probes read it.
 #[derive(Clone, Default)]
 enum Phase {
-    /// Set at first; until everything runs.
+    /// The initial phase, until everything is running.
     #[default]
     Starting,
-    /// Set once everything runs; what it can be asked, where it can be.
+    /// Everything is running. Carries the process's admin interface, if it has one.
     Running(Option<Arc<dyn Inspect>>),
-    /// Set by a signal; until the process ends.
+    /// Entered on a signal, and lasts until the process exits.
     Draining,
 }
 
 impl Health {
-    /// Everything runs from now on.
-    pub fn running(&self, inspect: Option<Arc<dyn Inspect>>) {
+    /// Marks the process as fully started.
+    pub fn set_running(&self, inspect: Option<Arc<dyn Inspect>>) {
         self.set(Phase::Running(inspect));
     }
 
-    /// The process ends what it has begun, and then itself.
-    pub fn draining(&self) {
+    /// Marks the process as finishing its work in progress before it exits.
+    pub fn set_draining(&self) {
         self.set(Phase::Draining);
     }
 
@@ -48,7 +45,7 @@ impl Health {
         self.0.lock().clone()
     }
 
-    /// What can be asked now.
+    /// Returns the admin interface, if the process is running and has one.
     pub(super) fn inspect(&self) -> Option<Arc<dyn Inspect>> {
         match self.phase() {
             Phase::Running(inspect) => inspect,
@@ -56,7 +53,7 @@ impl Health {
         }
     }
 
-    /// What is said to whoever asks whether it is ready.
+    /// Returns the response to the readiness probe.
     async fn readiness(&self) -> Result<String, String> {
         match self.phase() {
             Phase::Starting => Err("not ready: it is starting\n".into()),
@@ -66,7 +63,7 @@ impl Health {
         }
     }
 
-    /// `/livez` and `/readyz`.
+    /// Returns the routes for `/livez` and `/readyz`.
     pub(super) fn routes(self) -> Router {
         let ready = async |State(health): State<Self>| match health.readiness().await {
             Ok(text) => (StatusCode::OK, text),

@@ -1,7 +1,6 @@
-//! What a daemon says of itself, and its rows: one model ([`status`], [`explain`]), served over gRPC and HTTP on one
-//! port ([`server`]) and read by the command line ([`client`]).
+//! The admin API, through which a daemon exposes its state and its rows. One model ([`status`], [`explain`]) is served over gRPC and HTTP on a single port ([`server`]) and read by the command line ([`client`]).
 //!
-//! The runtime stands behind it as [`Inspect`]; nothing here looks into it any further.
+//! This module reaches the runtime only through [`Inspect`].
 
 mod changes;
 pub mod client;
@@ -37,121 +36,107 @@ use scan::{Scan, ScanAt, ScanError};
 use status::Status;
 use verify::{Event, VerifyError};
 
-/// How an answer is printed.
+/// The output format of a command.
 #[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Format {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// For scripts.
+    /// JSON, for scripts.
     Json,
 }
 
-/// Why nothing is copied again.
+/// Why a recopy request failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RecopyError {
-    /// There is nothing of that name, or no copies at all.
+    /// Nothing has that name, or this daemon makes no copies.
     #[error("{0}")]
     Refused(String),
-    /// Another process leads, or the leader has ended.
+    /// Another process is the leader, or the leader has exited.
     #[error("{0}")]
-    NotHere(String),
+    NotLeader(String),
 }
 
-/// What a running daemon can be asked. Every call answers from what the process knows and waits for no server.
+/// The queries and commands that a running daemon supports. Every call is answered from the process's own state, without waiting for a server.
 #[async_trait]
 pub trait Inspect: Send + Sync + 'static {
-    /// What it does right now.
+    /// Returns the daemon's current status.
     async fn status(&self) -> Status;
 
-    /// Whether the process does its part, with what a probe prints: [`Err`] says what is missing.
+    /// Checks whether the process is ready, and returns the text for the readiness probe.
     ///
     /// # Errors
-    /// It is not ready, and why.
+    /// Describes why the process is not ready.
     async fn readiness(&self) -> Result<String, String> {
         let status = self.status().await;
         if status.ready { Ok(status.readiness()) } else { Err(status.readiness()) }
     }
 
-    /// Sets the gauges that show this process: called when somebody scrapes.
+    /// Updates this process's gauges. Called on every metrics scrape.
     async fn set_gauges(&self) {
         gauges::set(&self.status().await);
     }
 
-    /// Bytes of WAL that source servers keep for streams that this process pulls, by stream, where they say it.
+    /// Returns the bytes of WAL that source servers retain for each stream that this process pulls, if they report it.
     fn wal_retained(&self) -> Vec<(String, u64)> {
         Vec::new()
     }
 
-    /// Where to ask about transactions and streams, if not here.
-    fn elsewhere(&self) -> Option<String> {
+    /// Returns where to send queries about transactions and streams, if this process cannot answer them.
+    fn redirect(&self) -> Option<String> {
         None
     }
 
-    /// Every transaction that fits: untorn's id, the source's id, or `tablet:xid`. Empty when none does.
+    /// Explains every transaction that matches `transaction`, which is untorn's ID, the source's ID, or `tablet:xid`. Empty if none matches.
     async fn explain(&self, transaction: &str) -> Vec<Explanation>;
 
-    /// The transactions that have waited to commit for longest, the oldest first; at most
-    /// [`WAITING_LISTED`](crate::limits::WAITING_LISTED).
+    /// Returns the transactions that have waited longest to commit, oldest first, up to [`WAITING_LISTED`](crate::limits::WAITING_LISTED).
     async fn waiting(&self) -> Vec<Explanation>;
 
-    /// All rows of a table at one read point, which is fixed before this answers.
-    ///
-    /// # Errors
-    /// See [`ScanError`].
+    /// Scans all rows of a table at a single read point, which is fixed before this returns.
     async fn scan(&self, table: &str, at: ScanAt) -> Result<Scan, ScanError>;
 
-    /// The applier itself, for calls that wait for its servers.
+    /// Returns a handle to the applier, for calls that wait for its servers.
     ///
     /// # Errors
-    /// There is none here, and why.
+    /// Explains why this process has no applier.
     fn applier(&self) -> Result<Inspector, String> {
         Err("nothing is replicated here".into())
     }
 
-    /// Transactions over the replica's tables and those of one's own.
+    /// Returns the handle for transactions over replicated and local tables.
     ///
     /// # Errors
-    /// There are none here, and why.
+    /// Explains why this process does not offer them.
     fn local_tables(&self) -> Result<LocalTables, LocalError> {
-        self.applier().map_err(|why| Reason::Unavailable.error(why))?.local_tables()
+        self.applier().map_err(|reason| Reason::Unavailable.error(reason))?.local_tables()
     }
 
-    /// Collects old versions of the tables of one's own now.
-    ///
-    /// # Errors
-    /// Why not.
+    /// Garbage-collects old row versions of local tables now.
     async fn trim(&self) -> Result<Trimmed, String> {
         async { self.local_tables()?.trim().await }.await.map_err(|error| error.to_string())
     }
 
-    /// Gives up the transaction that the replica refuses.
+    /// Skips a transaction that the replica rejects.
     ///
     /// # Errors
-    /// It refuses no such transaction.
+    /// The replica is not rejecting that transaction.
     async fn skip(&self, transaction: &str) -> Result<Skipped, String> {
         Err(format!("{transaction} is not refused: nothing is replicated here"))
     }
 
-    /// Tries again at once everything that waits or stands; answers the names.
+    /// Immediately retries everything that is waiting or stopped, and returns the names.
     async fn retry(&self) -> Retried {
         Retried::default()
     }
 
-    /// Asks for copies of what is shown now: of a source tablet, one table of all of them, or one's part of the other.
-    /// Answers them, by source tablet and table.
-    ///
-    /// # Errors
-    /// See [`RecopyError`].
+    /// Requests a recopy of currently visible data: of one source tablet, of one table on all source tablets, or of one table on one source tablet. Returns the requested copies as (source tablet, table) pairs.
     async fn recopy(&self, _tablet: Option<&str>, _table: Option<&str>) -> Result<Vec<(String, String)>, RecopyError> {
         Err(RecopyError::Refused("nothing is replicated here".into()))
     }
 
-    /// The tables that can be compared with the sources, by name.
-    ///
-    /// # Errors
-    /// See [`VerifyError`].
+    /// Returns the names of the tables that can be compared with their sources.
     async fn verify_tables(&self) -> Result<Vec<String>, VerifyError>;
 
-    /// Compares a table with its sources; the last event is the verdict.
+    /// Compares a table with its sources. The last event is the result.
     fn verify(&self, table: &str) -> BoxStream<'static, Result<Event, VerifyError>>;
 }

@@ -1,9 +1,9 @@
-//! The status page: one file, served as it is, that shows what `/status`, `/waiting` and `/history` say.
+//! The status page: a single static file that displays `/status`, `/waiting` and `/history`.
 
 use axum::http::header;
 use axum::response::{Html, IntoResponse};
 
-/// The page asks this listener only, and runs no script but its own.
+/// The content security policy: the page queries only this listener, and runs only its own script.
 const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 

@@ -1,5 +1,4 @@
-//! Rows of a table at one read point, and how they are printed: a JSON object a line, or CSV as PostgreSQL's COPY
-//! writes it.
+//! The rows of a table at one read point, and their output formats: one JSON object per line, or CSV as PostgreSQL's COPY writes it.
 
 pub use crate::applier::ScanAt;
 use crate::postgres::timestamp;
@@ -8,7 +7,7 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use std::fmt::Write;
 
-/// Why a scan gave no rows, or not all of them.
+/// Why a scan failed or was incomplete.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ScanError {
     /// There is no safe point yet, or the process is just starting.
@@ -17,30 +16,30 @@ pub enum ScanError {
     /// The replica has no such table.
     #[error("no table {0}")]
     UnknownTable(String),
-    /// The read point lies above safe time, or below what is still kept apart.
+    /// The read point is after safe time, or older than the retained versions.
     #[error("{0}")]
     NotServed(String),
-    /// As many scans as are served at once are running.
+    /// The maximum number of concurrent scans is running.
     #[error("{0} scans are running; try again when one is done")]
     Busy(usize),
-    /// A tablet failed, or does not answer.
+    /// A tablet failed or did not respond.
     #[error("{0}")]
     Failed(String),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ScanRow {
-    /// One text form a column; `None` is NULL.
+    /// The text form of each column. `None` is NULL.
     pub cells: Vec<Option<Bytes>>,
-    /// When its newest version was committed.
+    /// The commit time of the row's newest version.
     pub time: HybridTime,
 }
 
 /// The rows of a table at one read point.
 pub struct Scan {
-    /// The table's newest columns, which every row follows.
+    /// The table's current columns, which all rows conform to.
     pub columns: Vec<Column>,
-    /// The rows, a page at a time ([`crate::limits::PAGE_BYTES`]); an error ends them.
+    /// The rows, one page at a time ([`crate::limits::PAGE_BYTES`]). An error ends the stream.
     pub rows: BoxStream<'static, Result<Vec<ScanRow>, ScanError>>,
 }
 
@@ -51,7 +50,7 @@ pub struct BadCell {
     column: String,
 }
 
-/// How a type's text form becomes JSON.
+/// How a type's text form is converted to JSON.
 #[derive(Clone, Copy)]
 pub(crate) enum JsonForm {
     Number,
@@ -79,14 +78,14 @@ impl JsonForm {
 
 /// Prints rows of one table as JSON objects.
 pub struct JsonRows {
-    /// For each column its name as a JSON string, and its form.
+    /// Each column's name as a JSON string, and its form.
     columns: Vec<(String, JsonForm)>,
     names: Vec<String>,
     with_time: bool,
 }
 
 impl JsonRows {
-    /// A printer for these columns; `with_time` adds `_hybrid_time`.
+    /// Creates a printer for these columns. `with_time` adds `_hybrid_time`.
     #[must_use]
     pub fn new(columns: &[Column], with_time: bool) -> Self {
         let quoted = |column: &Column| (quote(&column.name), JsonForm::of(&column.type_name));
@@ -97,10 +96,10 @@ impl JsonRows {
         }
     }
 
-    /// Adds a row, and a line's end, to `out`.
+    /// Appends a row and a newline to `out`.
     ///
     /// # Errors
-    /// A cell that is not UTF-8, which PostgreSQL does not send.
+    /// A cell is not UTF-8, which PostgreSQL does not send.
     pub fn row(&self, row: &ScanRow, out: &mut String) -> Result<(), BadCell> {
         out.push('{');
         for (i, (name, form)) in self.columns.iter().enumerate() {
@@ -121,7 +120,7 @@ impl JsonRows {
             let comma = if self.columns.is_empty() { "" } else { "," };
             // Writing to a string cannot fail.
             let _ = match row.time {
-                UNKNOWN => write!(out, "{comma}\"_hybrid_time\":null"),
+                UNKNOWN_TIME => write!(out, "{comma}\"_hybrid_time\":null"),
                 time => write!(out, "{comma}\"_hybrid_time\":\"{time}\""),
             };
         }
@@ -130,10 +129,10 @@ impl JsonRows {
     }
 }
 
-/// The time of a row whose replica keeps none.
-const UNKNOWN: HybridTime = HybridTime::MIN;
+/// The time of a row whose replica stores no commit times.
+const UNKNOWN_TIME: HybridTime = HybridTime::MIN;
 
-/// A text as a JSON string.
+/// Quotes `text` as a JSON string.
 fn quote(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
@@ -141,7 +140,7 @@ fn quote(text: &str) -> String {
 pub(crate) fn value(text: &str, form: JsonForm, out: &mut String) {
     let is_json = || serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok();
     match form {
-        // NaN and the infinities are no JSON numbers, and become strings; so does one with white space around it.
+        // NaN and the infinities are not JSON numbers and become strings, as does a number with surrounding whitespace.
         JsonForm::Number
             if text.starts_with(['-', '0', '1', '2', '3', '4', '5', '6', '7', '8', '9'])
                 && text.ends_with(|last: char| last.is_ascii_digit())
@@ -151,7 +150,7 @@ pub(crate) fn value(text: &str, form: JsonForm, out: &mut String) {
         }
         JsonForm::Bool if text == "t" => out.push_str("true"),
         JsonForm::Bool if text == "f" => out.push_str("false"),
-        // As it is; line ends can only stand between its tokens.
+        // Copy it verbatim, except for line breaks, which can only occur between tokens.
         JsonForm::Json if is_json() => out.extend(text.chars().map(|c| if matches!(c, '\n' | '\r') { ' ' } else { c })),
         JsonForm::Timestamp => out.push_str(&quote(&timestamp::iso(text).unwrap_or_else(|| text.to_owned()))),
         JsonForm::TimestampWithZone => {
@@ -162,16 +161,16 @@ pub(crate) fn value(text: &str, form: JsonForm, out: &mut String) {
     }
 }
 
-/// Adds a row, and a line's end, to `out` as `COPY … TO … (FORMAT csv)` writes it; with a time, as a last column.
+/// Appends a row and a newline to `out`, as `COPY … TO … (FORMAT csv)` writes it. `with_time` adds the time as the last column.
 pub fn csv_row(row: &ScanRow, with_time: bool, out: &mut Vec<u8>) {
-    let alone = row.cells.len() + usize::from(with_time) == 1;
+    let is_only_column = row.cells.len() + usize::from(with_time) == 1;
     for (i, cell) in row.cells.iter().enumerate() {
         if i > 0 {
             out.push(b',');
         }
         let Some(cell) = cell else { continue };
-        // An empty text is quoted to tell it from NULL, `\.` alone because it would end the data.
-        let quoted = cell.is_empty() || cell.iter().any(|b| b"\",\r\n".contains(b)) || (alone && &cell[..] == b"\\.");
+        // An empty string is quoted to distinguish it from NULL, and a lone `\.` because it would end the data.
+        let quoted = cell.is_empty() || cell.iter().any(|b| b"\",\r\n".contains(b)) || (is_only_column && &cell[..] == b"\\.");
         if !quoted {
             out.extend_from_slice(cell);
             continue;
@@ -189,7 +188,7 @@ pub fn csv_row(row: &ScanRow, with_time: bool, out: &mut Vec<u8>) {
         if !row.cells.is_empty() {
             out.push(b',');
         }
-        if row.time != UNKNOWN {
+        if row.time != UNKNOWN_TIME {
             out.extend_from_slice(row.time.to_string().as_bytes());
         }
     }
@@ -250,8 +249,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_its_type_is_a_string() {
-        // A line's end is white space to JSON, and a value never spans lines.
+    fn a_value_that_does_not_match_its_type_is_a_string() {
+        // JSON treats a newline as whitespace, but a value must never span lines.
         assert_eq!(json("int8", Some("0\n")), "\"0\\n\"");
         assert_eq!(json("int4", Some("[1]")), "\"[1]\"");
         assert_eq!(json("int4", Some("")), "\"\"");
@@ -292,12 +291,12 @@ mod tests {
     }
 
     #[test]
-    fn read_points_are_read() {
+    fn read_points_are_parsed() {
         assert_eq!("safe".parse(), Ok(ScanAt::Safe));
         assert_eq!("latest".parse(), Ok(ScanAt::Latest));
         assert_eq!("42".parse(), Ok(ScanAt::Time(HybridTime::from_u64(42))));
         assert!("yesterday".parse::<ScanAt>().is_err());
-        // A row of that microsecond is seen, and one of the next is not.
+        // A row committed in that microsecond is visible, and one from the next microsecond is not.
         let Ok(ScanAt::Time(time)) = "2026-12-23 08:40:11.5+01".parse() else { panic!("it is a time") };
         let micros = 1_798_011_611_500_000;
         let at = HybridTime::from_micros(micros);

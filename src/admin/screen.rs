@@ -1,4 +1,4 @@
-//! What live screens share: `untorn top` and the demo's. Drawn from what is known, no clock; the terminal's keys.
+//! Widgets, formatting and key handling shared by the terminal screens of `untorn top` and the demo. Drawing uses only the given data, and no clock.
 
 use super::status::{StreamCondition, StreamStatus};
 use ratatui::Frame;
@@ -11,12 +11,11 @@ use std::collections::VecDeque;
 use std::io::{self, IsTerminal};
 use std::time::Duration;
 
-/// Rates that a sparkline remembers: more than the widest screen shows.
+/// How many rates a sparkline stores: more than the widest screen can display.
 const RATES_MAX: usize = 512;
-/// The width of a bar.
-const BAR: usize = 10;
+const BAR_WIDTH: usize = 10;
 
-/// Rates, one a look, newest last.
+/// One rate per poll, newest last.
 #[derive(Clone, Debug, Default)]
 pub struct RateHistory(VecDeque<u64>);
 
@@ -28,32 +27,32 @@ impl RateHistory {
         }
     }
 
-    /// Draws as many as there is room for.
+    /// Draws as many of the newest rates as fit.
     pub fn draw(&self, frame: &mut Frame<'_>, area: Rect, title: &str) {
         let block = block(title);
         let width = usize::from(block.inner(area).width);
         let data: Vec<u64> = self.0.iter().copied().skip(self.0.len().saturating_sub(width)).collect();
-        let best = data.iter().max().copied().unwrap_or(0);
-        let most = Line::from(format!(" most {} ", grouped(best))).right_aligned().dim();
-        // Two titles that do not fit would run into each other.
-        let has_room = title.chars().count() + 2 + most.width() <= width;
-        let block = if has_room { block.title_top(most) } else { block };
+        let peak = data.iter().max().copied().unwrap_or(0);
+        let peak_title = Line::from(format!(" most {} ", grouped(peak))).right_aligned().dim();
+        // The two titles would overlap if they did not both fit.
+        let fits = title.chars().count() + 2 + peak_title.width() <= width;
+        let block = if fits { block.title_top(peak_title) } else { block };
         frame.render_widget(Sparkline::default().data(data).style(Color::Cyan).block(block), area);
     }
 }
 
-/// A frame with a title.
+/// Returns a bordered block with a title.
 #[must_use]
 pub fn block(title: &str) -> Block<'static> {
     let title = Line::from(format!(" {title} ")).style(Style::new().add_modifier(Modifier::BOLD));
     Block::bordered().border_type(BorderType::Rounded).border_style(Style::new().dim()).title(title)
 }
 
-/// A stream's lag as a bar that `full` seconds fill, in the color of its state.
+/// Renders a stream's lag as a bar in the color of its state. A lag of `full` seconds fills the bar.
 #[must_use]
 pub fn lag_bar(stream: &StreamStatus, full: f64) -> Span<'static> {
-    let filled = ((stream.lag_seconds / full).clamp(0.0, 1.0) * BAR as f64).round() as usize;
-    Span::styled(format!("{}{}", "█".repeat(filled), "·".repeat(BAR - filled)), color(stream.state))
+    let filled = ((stream.lag_seconds / full).clamp(0.0, 1.0) * BAR_WIDTH as f64).round() as usize;
+    Span::styled(format!("{}{}", "█".repeat(filled), "·".repeat(BAR_WIDTH - filled)), color(stream.state))
 }
 
 /// The color of a stream's state.
@@ -66,7 +65,7 @@ pub const fn color(state: StreamCondition) -> Color {
     }
 }
 
-/// Seconds as people read them.
+/// Formats seconds as a human-readable duration.
 #[must_use]
 pub fn seconds(seconds: f64) -> String {
     match seconds {
@@ -77,13 +76,13 @@ pub fn seconds(seconds: f64) -> String {
     }
 }
 
-/// A number with its thousands set apart.
+/// Formats a number with thousands separators.
 #[must_use]
 pub fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut out = String::with_capacity(digits.len() + digits.len() / 3);
-    for (place, digit) in digits.char_indices() {
-        if place > 0 && (digits.len() - place).is_multiple_of(3) {
+    for (index, digit) in digits.char_indices() {
+        if index > 0 && (digits.len() - index).is_multiple_of(3) {
             out.push(',');
         }
         out.push(digit);
@@ -91,32 +90,32 @@ pub fn grouped(number: u64) -> String {
     out
 }
 
-/// What comes more a second, rounded.
+/// Returns a counter's increase per second, rounded.
 #[must_use]
 pub fn rate(now: u64, before: u64, seconds: f64) -> u64 {
     if seconds > 0.0 { (now.saturating_sub(before) as f64 / seconds).round() as u64 } else { 0 }
 }
 
-/// Whether a person watches standard output.
+/// Whether both standard input and standard output are terminals.
 #[must_use]
 pub fn is_interactive() -> bool {
     io::stdout().is_terminal() && io::stdin().is_terminal()
 }
 
-/// How many keys that quit were pressed since the last look.
+/// Returns how many quit keys were pressed since the last call.
 ///
 /// # Errors
 /// The terminal cannot be read.
 pub fn quits_pressed() -> io::Result<usize> {
     let mut pressed = 0;
     while event::poll(Duration::ZERO)? {
-        pressed += usize::from(quits(&event::read()?));
+        pressed += usize::from(is_quit_key(&event::read()?));
     }
     Ok(pressed)
 }
 
-/// Ctrl-C is a key like any other while the screen is on.
-fn quits(event: &Event) -> bool {
+/// Whether the event is a quit key. While the screen is active, Ctrl-C arrives as an ordinary key.
+fn is_quit_key(event: &Event) -> bool {
     let Event::Key(KeyEvent { code, modifiers, .. }) = event else { return false };
     match code {
         KeyCode::Char('q') | KeyCode::Esc => true,
@@ -132,15 +131,15 @@ mod tests {
     #[test]
     fn q_escape_and_control_c_quit() {
         let key = |code, modifiers| Event::Key(KeyEvent::new(code, modifiers));
-        assert!(quits(&key(KeyCode::Char('q'), KeyModifiers::NONE)));
-        assert!(quits(&key(KeyCode::Esc, KeyModifiers::NONE)));
-        assert!(quits(&key(KeyCode::Char('c'), KeyModifiers::CONTROL)));
-        assert!(!quits(&key(KeyCode::Char('c'), KeyModifiers::NONE)));
-        assert!(!quits(&Event::FocusGained));
+        assert!(is_quit_key(&key(KeyCode::Char('q'), KeyModifiers::NONE)));
+        assert!(is_quit_key(&key(KeyCode::Esc, KeyModifiers::NONE)));
+        assert!(is_quit_key(&key(KeyCode::Char('c'), KeyModifiers::CONTROL)));
+        assert!(!is_quit_key(&key(KeyCode::Char('c'), KeyModifiers::NONE)));
+        assert!(!is_quit_key(&Event::FocusGained));
     }
 
     #[test]
-    fn numbers_for_people() {
+    fn numbers_are_human_readable() {
         assert_eq!([0, 999, 1_000, 1_234_567].map(grouped), ["0", "999", "1,000", "1,234,567"]);
         assert_eq!([0.0421, 9.9, 12.0, 720.0, 40_000.0].map(seconds), ["42 ms", "9900 ms", "12 s", "12 min", "11 h"]);
         assert_eq!((rate(30, 10, 2.0), rate(10, 30, 2.0), rate(30, 10, 0.0)), (10, 0, 0));

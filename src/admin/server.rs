@@ -1,5 +1,4 @@
-//! The admin surface: gRPC and HTTP on one port, and the metrics listener. These hand back futures; the caller runs
-//! them.
+//! The admin listener (gRPC and HTTP on one port) and the metrics listener. Both are futures that the caller runs.
 
 use super::changes::EmbeddedChanges;
 use super::health::Health;
@@ -34,14 +33,13 @@ use tokio::time::{MissedTickBehavior, interval};
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
-/// How often samples of histograms are folded into their buckets, so that they do not pile up while nobody asks.
-const UPKEEP: Duration = Duration::from_secs(5);
+/// How often histogram samples are drained into their buckets, so that they do not accumulate between scrapes.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Serves AdminService, LocalService, the CdcService of embedded tablets, the status page and what it asks for, `/livez` and `/readyz` until `stop` ends and the calls that were
-/// under way are answered. Meanwhile it keeps the history that `/history` answers.
+/// Serves AdminService, LocalService, the CdcService of embedded tablets, the status page and its endpoints, `/livez` and `/readyz`, until `stop` completes and the calls in flight have finished. Meanwhile, records the history that `/history` returns.
 ///
 /// # Errors
-/// When the listener fails.
+/// The listener failed.
 pub async fn admin(
     listener: impl Into<Listener>,
     inspect: Arc<dyn Inspect>,
@@ -53,13 +51,13 @@ pub async fn admin(
     let server = serve(listener.into(), routes, stop);
     tokio::select! {
         served = server => served.map_err(io::Error::other),
-        () = keep_history(&history, &*inspect) => Ok(()),
-        () = registry.keep_tidy() => Ok(()),
+        () = record_history(&history, &*inspect) => Ok(()),
+        () = registry.run_cleanup() => Ok(()),
     }
 }
 
 /// Takes a sample every few seconds.
-async fn keep_history(history: &Mutex<History>, inspect: &dyn Inspect) {
+async fn record_history(history: &Mutex<History>, inspect: &dyn Inspect) {
     let mut ticks = interval(limits::HISTORY_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -70,7 +68,7 @@ async fn keep_history(history: &Mutex<History>, inspect: &dyn Inspect) {
     }
 }
 
-/// What [`admin`] serves, for callers that have been let in.
+/// Returns the routes that [`admin`] serves to authorized callers.
 pub fn routes(
     inspect: Arc<dyn Inspect>,
     health: Health,
@@ -94,15 +92,15 @@ pub fn routes(
         .with_state(inspect)
         .route("/history", get(async move || Json(&*history.lock()).into_response()))
         .merge(health.routes());
-    // Without this, gRPC's answer to an unknown service, which HTTP takes for a 200, would be that of the whole port.
+    // Without this fallback, every unknown path would get gRPC's response to an unknown service, which has HTTP status 200.
     let unknown = async || StatusCode::NOT_FOUND;
     services.prepare().into_axum_router().merge(http).fallback(unknown)
 }
 
-/// Serves `/metrics`, `/livez` and `/readyz` until `stop` ends.
+/// Serves `/metrics`, `/livez` and `/readyz` until `stop` completes.
 ///
 /// # Errors
-/// When the listener fails.
+/// The listener failed.
 pub async fn metrics(
     listener: impl Into<Listener>,
     recorder: PrometheusHandle,
@@ -110,21 +108,21 @@ pub async fn metrics(
     keys: Keyring,
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
-    let (shown, scraped) = (health.clone(), recorder.clone());
+    let (scrape_health, scrape_recorder) = (health.clone(), recorder.clone());
     let render = move || {
-        let (scraped, shown, keys) = (scraped.clone(), shown.clone(), keys.clone());
+        let (scrape_recorder, scrape_health, keys) = (scrape_recorder.clone(), scrape_health.clone(), keys.clone());
         async move {
             keys.set_gauges();
-            if let Some(shown) = shown.inspect() {
-                shown.set_gauges().await;
+            if let Some(inspect) = scrape_health.inspect() {
+                inspect.set_gauges().await;
             }
-            ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], crate::metrics::render(&scraped))
+            ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], crate::metrics::render(&scrape_recorder))
         }
     };
     let server = serve(listener.into(), health.routes().route("/metrics", get(render)), stop);
     let upkeep = async {
         loop {
-            tokio::time::sleep(UPKEEP).await;
+            tokio::time::sleep(UPKEEP_INTERVAL).await;
             recorder.run_upkeep();
         }
     };
@@ -138,15 +136,15 @@ async fn status(State(inspect): State<Arc<dyn Inspect>>) -> impl IntoResponse {
     Json(inspect.status().await)
 }
 
-/// An array of those that have waited for longest.
+/// Returns an array of the transactions that have waited longest.
 async fn waiting(State(inspect): State<Arc<dyn Inspect>>) -> impl IntoResponse {
     Json(inspect.waiting().await)
 }
 
-/// An array of all that fit; 404 with an empty one when none does. A standby answers 503, and names the leader.
+/// Returns an array of all matching transactions, or 404 with an empty array if there are none. A standby returns 503 and names the leader.
 async fn explain(State(inspect): State<Arc<dyn Inspect>>, Path(transaction): Path<String>) -> impl IntoResponse {
-    if let Some(elsewhere) = inspect.elsewhere() {
-        return Err((StatusCode::SERVICE_UNAVAILABLE, elsewhere));
+    if let Some(redirect) = inspect.redirect() {
+        return Err((StatusCode::SERVICE_UNAVAILABLE, redirect));
     }
     let explanations = inspect.explain(&transaction).await;
     let code = if explanations.is_empty() { StatusCode::NOT_FOUND } else { StatusCode::OK };
@@ -160,9 +158,9 @@ struct Service {
 }
 
 impl Service {
-    /// A standby knows no transactions, and must not say that there are none.
-    fn refuse_at_a_standby(&self) -> Result<(), Status> {
-        self.inspect.elsewhere().map_or(Ok(()), |elsewhere| Err(Status::failed_precondition(elsewhere)))
+    /// A standby knows of no transactions, and must not report that there are none.
+    fn reject_on_standby(&self) -> Result<(), Status> {
+        self.inspect.redirect().map_or(Ok(()), |elsewhere| Err(Status::failed_precondition(elsewhere)))
     }
 }
 
@@ -176,7 +174,7 @@ impl AdminService for Service {
         &self,
         request: Request<proto::ExplainRequest>,
     ) -> Result<Response<proto::ExplainResponse>, Status> {
-        self.refuse_at_a_standby()?;
+        self.reject_on_standby()?;
         let transaction = request.into_inner().transaction;
         let explanations = self.inspect.explain(&transaction).await;
         if explanations.is_empty() {
@@ -199,20 +197,20 @@ impl AdminService for Service {
         let subject = left_out.fold(transaction.clone(), |subject, part| format!("{subject}; left out at {part}"));
         audit(peer.as_ref(), "skip", &subject, &skipped);
         let skipped = skipped.map_err(Status::failed_precondition)?;
-        let told = |given: TransactionName| proto::SkippedTransaction {
-            transaction: given.transaction.to_string(),
-            source_id: given.source_id,
+        let to_proto = |name: TransactionName| proto::SkippedTransaction {
+            transaction: name.transaction.to_string(),
+            source_id: name.source_id,
         };
         Ok(Response::new(proto::SkipResponse {
-            transaction: Some(told(skipped.transaction)),
-            dependents: skipped.dependents.into_iter().map(told).collect(),
+            transaction: Some(to_proto(skipped.transaction)),
+            dependents: skipped.dependents.into_iter().map(to_proto).collect(),
             left_out: skipped.left_out,
-            accepted: skipped.was_shown.then_some(transaction).into_iter().collect(),
+            accepted: skipped.was_visible.then_some(transaction).into_iter().collect(),
         }))
     }
 
     async fn retry(&self, request: Request<proto::RetryRequest>) -> Result<Response<proto::RetryResponse>, Status> {
-        self.refuse_at_a_standby()?;
+        self.reject_on_standby()?;
         let Retried { tablets, streams, copies } = self.inspect.retry().await;
         let subject = tablets.iter().chain(&streams).chain(&copies).map(String::as_str).collect::<Vec<_>>().join(", ");
         audit(request.extensions().get::<Peer>(), "retry", &subject, &Ok::<_, Status>(()));
@@ -243,14 +241,14 @@ impl AdminService for Service {
         if tablet.is_none() && table.is_none() {
             return Err(Status::invalid_argument("name a source tablet, a table, or both"));
         }
-        let asked = self.inspect.recopy(tablet.as_deref(), table.as_deref()).await;
+        let result = self.inspect.recopy(tablet.as_deref(), table.as_deref()).await;
         let subject: Vec<String> = tablet.into_iter().chain(table).collect();
-        audit(peer.as_ref(), "recopy", &subject.join(" "), &asked);
-        let asked = asked.map_err(|error| match error {
+        audit(peer.as_ref(), "recopy", &subject.join(" "), &result);
+        let copies = result.map_err(|error| match error {
             RecopyError::Refused(_) => Status::invalid_argument(error.to_string()),
-            RecopyError::NotHere(_) => Status::failed_precondition(error.to_string()),
+            RecopyError::NotLeader(_) => Status::failed_precondition(error.to_string()),
         })?;
-        let tables = asked.into_iter().map(|(tablet, table)| proto::RecopiedTable { tablet, table });
+        let tables = copies.into_iter().map(|(tablet, table)| proto::RecopiedTable { tablet, table });
         Ok(Response::new(proto::RecopyResponse { tables: tables.collect() }))
     }
 
@@ -278,15 +276,15 @@ impl AdminService for Service {
             Some(proto::scan_request::At::HybridTime(time)) => ScanAt::Time(crate::record::HybridTime::from_u64(time)),
         };
         let permit = Arc::clone(&self.scans).try_acquire_owned().map_err(|error| match error {
-            TryAcquireError::NoPermits => refused(ScanError::Busy(limits::SCANS_MAX)),
+            TryAcquireError::NoPermits => scan_error_status(ScanError::Busy(limits::SCANS_MAX)),
             TryAcquireError::Closed => Status::unavailable("the process is stopping"),
         })?;
-        let scan = self.inspect.scan(&request.table, at).await.map_err(refused)?;
+        let scan = self.inspect.scan(&request.table, at).await.map_err(scan_error_status)?;
         let header = proto::ScanHeader { columns: scan.columns.into_iter().map(Into::into).collect() };
         let mut sent = 0_u64;
         let mut failed = false;
         let rows = scan.rows.map(Some).chain(stream::iter([None])).filter_map(move |page| {
-            // The permit is held until the last page is sent or the client is gone.
+            // The permit is held until the last page is sent or the client disconnects.
             let _held = &permit;
             let part = match page {
                 Some(Ok(rows)) => {
@@ -296,9 +294,9 @@ impl AdminService for Service {
                 }
                 Some(Err(error)) => {
                     failed = true;
-                    Some(Err(refused(error)))
+                    Some(Err(scan_error_status(error)))
                 }
-                // The end is said only after all rows.
+                // The end marker is sent only if every row was.
                 None if failed => None,
                 None => Some(Ok(proto::scan_response::Part::End(proto::ScanEnd { rows: sent }))),
             };
@@ -312,7 +310,7 @@ impl AdminService for Service {
         &self,
         _: Request<proto::VerifyTablesRequest>,
     ) -> Result<Response<proto::VerifyTablesResponse>, Status> {
-        let tables = self.inspect.verify_tables().await.map_err(unverified)?;
+        let tables = self.inspect.verify_tables().await.map_err(verify_error_status)?;
         Ok(Response::new(proto::VerifyTablesResponse { tables }))
     }
 
@@ -321,22 +319,22 @@ impl AdminService for Service {
     async fn verify(&self, request: Request<proto::VerifyRequest>) -> Result<Response<Self::VerifyStream>, Status> {
         let peer = request.extensions().get::<Peer>().cloned();
         let table = request.into_inner().table;
-        // Each holds checksums of a whole table.
+        // Only one verification runs at a time, because each holds checksums of a complete table in memory.
         let permit = Arc::clone(&self.verifications).try_acquire_owned();
         let permit = permit.map_err(|_| "a verification is already running; wait for it");
-        // It changes nothing, but it reads every row of a server that others need: said when it begins.
+        // Verification changes nothing, but it reads every row of servers that others depend on, so its start is audited.
         audit(peer.as_ref(), "verify", &table, &permit);
         let permit = permit.map_err(Status::resource_exhausted)?;
         let events = self.inspect.verify(&table);
         let messages = events.map(move |event| {
             let _held = &permit;
-            event.map(Into::into).map_err(unverified)
+            event.map(Into::into).map_err(verify_error_status)
         });
         Ok(Response::new(messages.boxed()))
     }
 }
 
-fn unverified(error: VerifyError) -> Status {
+fn verify_error_status(error: VerifyError) -> Status {
     let text = error.to_string();
     match error {
         VerifyError::NotReady(_) | VerifyError::NotReadable => Status::failed_precondition(text),
@@ -345,7 +343,7 @@ fn unverified(error: VerifyError) -> Status {
     }
 }
 
-fn refused(error: ScanError) -> Status {
+fn scan_error_status(error: ScanError) -> Status {
     let text = error.to_string();
     match error {
         ScanError::NotReady(_) => Status::failed_precondition(text),

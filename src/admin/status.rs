@@ -1,7 +1,6 @@
-//! The one status model: what `untorn status`, `/status`, the metrics and every later view show.
+//! The single status model behind `untorn status`, `/status`, the metrics and all other views.
 //!
-//! Its JSON is fixed: hybrid times and epochs are decimal strings, because they do not fit in a double; positions are
-//! strings as their source writes them.
+//! Its JSON format is stable. Hybrid times and epochs are decimal strings, because they do not fit in a double. Positions are strings in their source's notation.
 
 use crate::problem::Problem;
 use crate::record::{Epoch, HybridTime, OpId};
@@ -10,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
-/// A position as people write it.
+/// A stream position in its source's notation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Position {
     /// `term.index`.
@@ -20,7 +19,7 @@ pub enum Position {
 }
 
 impl Position {
-    /// The position as a number that a gauge can show: the LSN, or the index.
+    /// Returns the position as a gauge value: the LSN, or the index.
     #[must_use]
     pub fn gauge(self) -> f64 {
         match self {
@@ -39,7 +38,7 @@ impl fmt::Display for Position {
     }
 }
 
-/// A text that is no position.
+/// A string that is not a valid position.
 #[derive(Debug, thiserror::Error)]
 #[error("not a position of the form `term.index` or `X/X`: {0:?}")]
 pub struct BadPosition(String);
@@ -100,7 +99,7 @@ mod decimal {
     }
 }
 
-/// Serializes a problem as its text. Its parts are in `replication.troubles`.
+/// Serializes a problem as its text. Its individual fields are in `replication.troubles`.
 mod as_text {
     use super::Problem;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -118,18 +117,18 @@ mod as_text {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum TableState {
-    /// It is complete, has the source's current columns, and keeps their values.
+    /// The table is complete, has the source's current columns, and preserves their values.
     Running,
     CopyPending,
     Copying,
     CopyFailing,
-    /// The replica's table is defined otherwise than the source's.
+    /// The replica's table definition differs from the source's.
     Different,
-    /// It has left the publication.
+    /// The table was removed from the publication.
     Unpublished,
-    /// It lacks changes that were refused, skipped or not published.
+    /// The table lacks changes that were rejected, skipped or not published.
     Incomplete,
-    /// It has not been compared with its source lately. Also a state that only a newer version knows.
+    /// The table has not been compared with its source recently. Also stands for any state that only a newer version knows.
     #[serde(other)]
     Unchecked,
 }
@@ -146,7 +145,7 @@ impl TableState {
         Self::Unchecked,
     ];
 
-    /// Whether it stays so until somebody acts.
+    /// Whether the state persists until an operator acts.
     #[must_use]
     pub const fn needs_attention(self) -> bool {
         matches!(self, Self::CopyFailing | Self::Different | Self::Unpublished | Self::Incomplete)
@@ -166,155 +165,153 @@ pub struct TableStatus {
     pub state: TableState,
 }
 
-/// What a process does for its log.
+/// A process's role with respect to its transaction log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DaemonRole {
-    /// It owns the transaction records.
+    /// The process owns the transaction records.
     Leader,
-    /// Another process owns them: it pulls for that one, or waits for it to be gone.
+    /// Another process owns the transaction records. This one pulls for it, or waits to take over.
     Standby,
 }
 
-/// What a stream does. Its puller sets it; people and readiness wait for it.
+/// The state of a stream. Its puller sets it; operators and the readiness check read it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum StreamCondition {
-    /// The initial copy runs.
+    /// The initial copy is in progress.
     Copying,
     Running,
-    /// An operator must fix something; `cause` says what.
+    /// An operator must fix the problem given in `cause`.
     Stopped,
-    /// It is not pulled right now and will be; `cause` says why.
+    /// The stream is temporarily not being pulled, for the reason given in `cause`.
     Waiting,
 }
 
-/// How far the copies of a stream's tables are.
+/// The overall phase of copying a stream's tables.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum CopyPhase {
     #[default]
     Pending,
     Running,
-    /// Every row is durable and readers see it, as far as they are served; or there was nothing to copy.
+    /// Every row is durable and, if reads are being served, visible; or there was nothing to copy.
     Done,
 }
 
-/// The copies of a stream's tables.
+/// The progress of copying a stream's tables.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct CopyStatus {
-    /// How far it is.
     pub state: CopyPhase,
     pub rows: u64,
-    /// Rows in all, where known.
+    /// The total number of rows, if known.
     pub total: Option<u64>,
-    /// How many of its tables are copied, every row durably.
+    /// The number of tables whose rows are all copied and durable.
     #[serde(default)]
     pub tables_done: u64,
-    /// How many tables it has.
+    /// The total number of tables.
     #[serde(default)]
     pub tables: u64,
-    /// Rows a second over the last few seconds; 0 while none come.
+    /// The copy rate over the last few seconds, or 0 while no rows arrive.
     #[serde(default)]
     pub rows_per_second: u64,
-    /// How long the rest takes at that rate, where both are known.
+    /// The time remaining at that rate, if the rate and the total are known.
     #[serde(default)]
     pub eta_seconds: Option<u64>,
-    /// Why the last attempt was cut off.
+    /// Why the last attempt was interrupted.
     #[serde(default, with = "as_text")]
     pub cause: Option<Problem>,
 }
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct StreamStatus {
-    /// Its name in the configuration.
+    /// The stream's name in the configuration.
     pub name: String,
     pub state: StreamCondition,
-    /// Why it is not running.
+    /// Why the stream is not running.
     #[serde(with = "as_text")]
     pub cause: Option<Problem>,
     /// The last record received.
     pub received: Position,
-    /// Everything up to here is durable at the replica and in the log.
+    /// Everything up to this position is durable in the replica and in the transaction log.
     pub durable: Position,
-    /// Everything up to here was acknowledged to the source.
+    /// Everything up to this position has been acknowledged to the source.
     pub checkpointed: Position,
-    /// Age of its oldest invisible commit or of what it sent last, whichever is greater.
+    /// The age of its oldest invisible commit or of its last response, whichever is greater.
     pub lag_seconds: f64,
-    /// Bytes of WAL that its server had written before the stream was opened, and that are still to be read.
+    /// Bytes of WAL that the server wrote before the stream was opened and that remain to be read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backlog_bytes: Option<u64>,
-    /// Records that this process took from it since it started.
+    /// The number of records that this process has received from the stream since the process started.
     #[serde(default)]
     pub records_total: u64,
-    /// The copies of its tables.
+    /// The progress of copying its tables.
     pub copy: CopyStatus,
-    /// Every table that it publishes, and those that have left and need attention.
+    /// Every published table, and the no longer published ones that need attention.
     #[serde(default)]
     pub tables: Vec<TableStatus>,
-    /// How long ago its tables were last checked against the replica; `None` if never, as for a CDC source.
+    /// The time since its tables were last checked against the replica. `None` if they never were, as for a CDC source.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tables_checked_seconds: Option<f64>,
 }
 
-/// How many transactions wait, and where.
+/// Transaction counts by status.
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct TransactionCounts {
-    /// `CREATED` or `PENDING`.
+    /// `CREATED_COMMENT` or `PENDING`.
     pub pending: u64,
     /// `WAITING_TO_COMMIT`.
     pub waiting_to_commit: u64,
-    /// `COMMITTED`, and not yet by every replica tablet applied.
+    /// `COMMITTED`, but not yet applied by every replica tablet.
     pub committed_not_applied: u64,
-    /// Age of the oldest that waits to commit; 0 when none does.
+    /// The age of the oldest transaction that is waiting to commit, or 0 if there is none.
     pub oldest_waiting_seconds: f64,
-    /// Committed and handed to the replica tablets, since the leader's process started.
+    /// Transactions committed and sent to the replica tablets since the leader's process started.
     #[serde(default)]
     pub committed_total: u64,
-    /// Aborted and handed to them, since then.
+    /// Transactions aborted and sent to the replica tablets since the leader's process started.
     #[serde(default)]
     pub aborted_total: u64,
 }
 
-/// What a daemon does right now. Its JSON also has `replication`, which is made from the rest ([`super::replication::Replication::of`]).
+/// A daemon's current status. Its JSON also contains `replication`, which is derived from the other fields ([`super::replication::Replication::of`]).
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct Status {
     /// Whether reads at `safe` are served.
     pub ready: bool,
-    /// What it does for its log.
     pub role: DaemonRole,
-    /// The epoch of the leader's ownership, as far as this process has heard of one.
+    /// The leader's epoch, as far as this process knows it.
     #[serde(with = "decimal")]
     pub epoch: Epoch,
-    /// Reads at this time are complete; none before the first safe point. The highest there is, where there is no source.
+    /// Reads at this time are complete. `None` before the first safe point, and the maximum time if there is no source.
     #[serde(with = "decimal::optional_time")]
     pub safe_time: Option<HybridTime>,
-    /// How far safe time lies behind the wall clock, about 0 when idle.
+    /// How far safe time lags behind the wall clock. About 0 when idle.
     pub safe_time_lag_seconds: f64,
     /// The stream that holds safe time back.
     pub held_by: Option<String>,
-    /// The streams in the configuration's order.
+    /// The streams, in configuration order.
     pub streams: Vec<StreamStatus>,
     pub transactions: TransactionCounts,
-    /// What somebody should look at, although everything goes on.
+    /// Conditions that deserve attention, although replication continues.
     #[serde(default)]
     pub warnings: Vec<String>,
-    /// What keeps the replica from being right, although no stream stops for it. The JSON has them in `replication.troubles`.
+    /// Problems that make the replica incorrect without stopping any stream. In JSON they appear in `replication.troubles`.
     #[serde(skip)]
     pub problems: Vec<Problem>,
-    /// With a shared log: who leads, and who would follow.
+    /// The leader and the standbys, if the transaction log is shared.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leadership: Option<Roster>,
 }
 
 impl CopyStatus {
-    /// The last attempt failed, and no rows are arriving.
+    /// Whether the last attempt failed and no rows are arriving.
     pub(super) const fn is_interrupted(&self) -> bool {
         self.cause.is_some() && self.rows_per_second == 0
     }
 
-    /// How much of so many rows is copied, as a bar of ten.
+    /// Renders the copied fraction of `total` rows as a bar of ten characters.
     fn bar(&self, total: u64) -> String {
         let tenths = (self.rows.min(total) * 10).checked_div(total).unwrap_or(0) as usize;
         format!("[{}{}]", "=".repeat(tenths), ".".repeat(10 - tenths))
@@ -340,9 +337,9 @@ impl fmt::Display for CopyStatus {
 }
 
 impl StreamCondition {
-    /// As it is printed.
+    /// Returns the state's name as printed.
     #[must_use]
-    pub const fn word(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::Copying => "copying",
             Self::Running => "running",
@@ -353,9 +350,9 @@ impl StreamCondition {
 }
 
 impl DaemonRole {
-    /// As it is printed.
+    /// Returns the role's name as printed.
     #[must_use]
-    pub const fn word(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::Leader => "leader",
             Self::Standby => "standby",
@@ -368,7 +365,7 @@ pub(crate) mod tests {
     use super::*;
     use serde_json::json;
 
-    /// A status in which everything that may be absent is there once and absent once.
+    /// Returns a status in which every optional value is present once and absent once.
     pub fn sample() -> Status {
         Status {
             warnings: vec!["two gids are alike".into()],
@@ -500,7 +497,7 @@ copies from shard-a: the server went away
     }
 
     #[test]
-    fn positions_are_read_back() {
+    fn positions_round_trip() {
         for position in [Position::Lsn(0x1_6B37_4D28), Position::OpId(OpId::new(4, 2)), Position::Lsn(u64::MAX)] {
             assert_eq!(position.to_string().parse::<Position>().unwrap(), position);
         }

@@ -1,15 +1,15 @@
-//! A table for people: columns as wide as their widest cell.
+//! A plain-text table whose columns are as wide as their widest cell.
 
 use std::fmt;
 
-/// Rows of `N` cells below a head.
+/// Rows of `N` cells below a header.
 pub struct TextTable<const N: usize>(Vec<[String; N]>);
 
 impl<const N: usize> TextTable<N> {
-    /// A table with this head.
+    /// Creates a table with this header.
     #[must_use]
-    pub fn new(head: [&str; N]) -> Self {
-        Self(vec![head.map(str::to_owned)])
+    pub fn new(header: [&str; N]) -> Self {
+        Self(vec![header.map(str::to_owned)])
     }
 
     pub fn row(&mut self, cells: [String; N]) {

@@ -1,4 +1,4 @@
-//! `untorn top`: what a daemon does, as it goes on.
+//! `untorn top`: a live view of a daemon.
 
 use super::Format;
 use super::client::{AdminClient, ClientError};
@@ -18,48 +18,48 @@ use std::io::{self, Write};
 use std::time::{Duration, Instant};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-/// How often the daemon is asked.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How often keys are read and the screen is drawn; it is a person who waits.
-const DRAW_EVERY: Duration = Duration::from_millis(100);
-/// How long the screen waits for an answer before it says that none comes.
-const ANSWER: Duration = Duration::from_secs(2);
+/// How often the daemon is polled.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How often keys are read and the screen is redrawn. Short enough to feel responsive.
+const DRAW_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the screen waits for a response before it reports that there is none.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The lag, in seconds, that fills a stream's bar.
 const BAR_SECONDS: f64 = 5.0;
 
-/// What is shown, and how.
+/// The daemon to watch, and the output format.
 pub struct Top {
     daemon: Address,
     format: Format,
 }
 
 impl Top {
-    /// The daemon at this address.
+    /// Creates a view of the daemon at this address.
     #[must_use]
     pub fn new(daemon: Address, format: Format) -> Self {
         Self { daemon, format }
     }
 
-    /// Shows until somebody quits, or nobody reads any more.
+    /// Runs until the user quits or standard output is closed.
     ///
     /// # Errors
-    /// The daemon does not answer at first; without a screen, ever. Or the output failed.
+    /// The daemon does not respond to the first request (without a screen, to any request), or the output fails.
     pub async fn run(self) -> Result<(), ClientError> {
         let mut client = AdminClient::connect(self.daemon.clone()).await?;
         if self.format == Format::Text && is_interactive() {
             let view = View { url: self.daemon.to_string(), ..View::default() };
-            // A first answer that is a refusal is better told on the plain terminal.
+            // If the first request is rejected, the error is better printed on the plain terminal.
             client.status().await?;
             return match ratatui::try_init() {
                 Ok(mut terminal) => {
-                    let shown = screen(client, view, &mut terminal).await;
+                    let result = run_screen(client, view, &mut terminal).await;
                     ratatui::restore();
-                    shown.map_err(ClientError::Output)
+                    result.map_err(ClientError::Output)
                 }
                 Err(error) => Err(ClientError::Output(error)),
             };
         }
-        let mut ticks = interval(LOOK_EVERY);
+        let mut ticks = interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
@@ -70,7 +70,7 @@ impl Top {
             };
             let mut out = io::stdout().lock();
             match writeln!(out, "{text}").and_then(|()| out.flush()) {
-                // Whoever read has enough.
+                // The reader has closed the pipe.
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
                 written => written.map_err(ClientError::Output)?,
             }
@@ -78,19 +78,19 @@ impl Top {
     }
 }
 
-async fn screen(mut client: AdminClient, mut view: View, terminal: &mut ratatui::DefaultTerminal) -> io::Result<()> {
-    let mut ticks = interval(DRAW_EVERY);
+async fn run_screen(mut client: AdminClient, mut view: View, terminal: &mut ratatui::DefaultTerminal) -> io::Result<()> {
+    let mut ticks = interval(DRAW_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut looked: Option<Instant> = None;
+    let mut last_poll: Option<Instant> = None;
     loop {
         ticks.tick().await;
-        if looked.is_none_or(|looked| looked.elapsed() >= LOOK_EVERY) {
-            let since = looked.replace(Instant::now()).map_or(0.0, |looked| looked.elapsed().as_secs_f64());
-            let asked = async { Ok::<_, ClientError>((client.status().await?, client.waiting().await?)) };
-            match timeout(ANSWER, asked).await {
-                Ok(Ok((status, waiting))) => view.look(status, waiting, since),
-                Ok(Err(error)) => view.lost = Some(error.to_string()),
-                Err(_) => view.lost = Some("it does not answer".into()),
+        if last_poll.is_none_or(|looked| looked.elapsed() >= POLL_INTERVAL) {
+            let elapsed_seconds = last_poll.replace(Instant::now()).map_or(0.0, |looked| looked.elapsed().as_secs_f64());
+            let request = async { Ok::<_, ClientError>((client.status().await?, client.waiting().await?)) };
+            match timeout(RESPONSE_TIMEOUT, request).await {
+                Ok(Ok((status, waiting))) => view.update(status, waiting, elapsed_seconds),
+                Ok(Err(error)) => view.poll_error = Some(error.to_string()),
+                Err(_) => view.poll_error = Some("it does not answer".into()),
             }
         }
         if quits_pressed()? > 0 {
@@ -100,42 +100,42 @@ async fn screen(mut client: AdminClient, mut view: View, terminal: &mut ratatui:
     }
 }
 
-/// What the screen shows.
+/// The data on the screen.
 #[derive(Clone, Debug, Default)]
 struct View {
-    /// Where the daemon is.
+    /// The daemon's address.
     url: String,
-    /// What it said last.
+    /// The daemon's latest status.
     status: Option<Status>,
-    /// The transactions that have waited for longest.
+    /// The transactions that have waited longest.
     waiting: Vec<Explanation>,
-    /// Transactions committed a second, between the last two looks.
-    committed: u64,
-    /// Records a second, by stream.
-    records: BTreeMap<String, u64>,
-    /// Commits a second at each look.
+    /// Commits per second between the last two polls.
+    commit_rate: u64,
+    /// Records per second, by stream.
+    record_rates: BTreeMap<String, u64>,
+    /// Commits per second at each poll.
     history: RateHistory,
-    /// Why there is no newer answer.
-    lost: Option<String>,
+    /// Why the latest poll failed, if it did.
+    poll_error: Option<String>,
 }
 
 impl View {
-    /// Takes a new look, so many seconds after the last one.
-    fn look(&mut self, status: Status, waiting: Vec<Explanation>, since: f64) {
+    /// Updates the view with a poll taken `elapsed_seconds` after the previous one.
+    fn update(&mut self, status: Status, waiting: Vec<Explanation>, elapsed_seconds: f64) {
         if let Some(before) = &self.status {
             let (now, then) = (status.transactions.committed_total, before.transactions.committed_total);
-            self.committed = rate(now, then, since);
-            self.history.push(self.committed);
+            self.commit_rate = rate(now, then, elapsed_seconds);
+            self.history.push(self.commit_rate);
             let records = |stream: &StreamStatus| {
                 let then = before.streams.iter().find(|before| before.name == stream.name);
                 let then = then.map_or(stream.records_total, |before| before.records_total);
-                (stream.name.clone(), rate(stream.records_total, then, since))
+                (stream.name.clone(), rate(stream.records_total, then, elapsed_seconds))
             };
-            self.records = status.streams.iter().map(records).collect();
+            self.record_rates = status.streams.iter().map(records).collect();
         }
         self.status = Some(status);
         self.waiting = waiting;
-        self.lost = None;
+        self.poll_error = None;
     }
 
     fn draw(&self, frame: &mut Frame<'_>) {
@@ -144,29 +144,29 @@ impl View {
             return;
         };
         let mut lines = stream_lines(self, status, frame.area());
-        let wanted = u16::try_from(lines.len()).unwrap_or(u16::MAX).saturating_add(2);
-        let [title, top, streams, waits, foot] = Layout::vertical([
+        let streams_height = u16::try_from(lines.len()).unwrap_or(u16::MAX).saturating_add(2);
+        let [title, top, streams, waits, footer] = Layout::vertical([
             Constraint::Length(1),
             Constraint::Length(7),
-            Constraint::Max(wanted.max(3)),
+            Constraint::Max(streams_height.max(3)),
             Constraint::Min(5),
             Constraint::Length(1),
         ])
         .areas(frame.area());
         let [left, right] = Layout::horizontal([Constraint::Length(40), Constraint::Min(20)]).areas(top);
         self.draw_title(frame, title, status);
-        draw_whole(frame, left, status, self.committed);
+        draw_summary(frame, left, status, self.commit_rate);
         self.history.draw(frame, right, "commits a second");
-        let room = usize::from(streams.height.saturating_sub(2));
-        if lines.len() > room {
-            lines.truncate(room.saturating_sub(1));
+        let capacity = usize::from(streams.height.saturating_sub(2));
+        if lines.len() > capacity {
+            lines.truncate(capacity.saturating_sub(1));
             lines.push(Line::from(" and more: see `untorn status`".dim()));
         }
         let running = status.streams.iter().filter(|stream| stream.state == StreamCondition::Running).count();
         let title_of_streams = format!("{running} of {} streams run", status.streams.len());
         frame.render_widget(Paragraph::new(lines).block(block(&title_of_streams)), streams);
         self.draw_waiting(frame, waits, status);
-        self.draw_foot(frame, foot, status);
+        self.draw_footer(frame, footer, status);
     }
 
     fn draw_title(&self, frame: &mut Frame<'_>, area: Rect, status: &Status) {
@@ -201,7 +201,7 @@ impl View {
         if lines.is_empty() {
             let counts = &status.transactions;
             lines.push(match Replication::of(status).state {
-                // The list is asked for after the count: what waited for a moment is decided by then.
+                // The list is fetched after the count, so transactions that waited only briefly are already decided.
                 _ if counts.waiting_to_commit > 0 => {
                     Line::from(format!(" the oldest for {}", seconds(counts.oldest_waiting_seconds)).dim())
                 }
@@ -213,18 +213,18 @@ impl View {
         frame.render_widget(Paragraph::new(lines).wrap(Wrap { trim: false }).block(block(&title)), area);
     }
 
-    fn draw_foot(&self, frame: &mut Frame<'_>, area: Rect, status: &Status) {
+    fn draw_footer(&self, frame: &mut Frame<'_>, area: Rect, status: &Status) {
         let ready = if status.ready { "ready" } else { "not ready" };
-        let process = format!(" · {ready} · {}, epoch {}", status.role.word(), status.epoch.0);
+        let process = format!(" · {ready} · {}, epoch {}", status.role.as_str(), status.epoch.0);
         let mut keys = vec![" q".bold(), " quits".dim(), process.dim()];
-        if let Some(lost) = &self.lost {
-            keys.push(format!(" · no answer: {lost}").red());
+        if let Some(error) = &self.poll_error {
+            keys.push(format!(" · no answer: {error}").red());
         }
         frame.render_widget(Line::from(keys), area);
     }
 }
 
-/// The color of replication as a whole.
+/// Returns the color for the overall state of replication.
 const fn color_of(state: ReplicationState) -> Color {
     match state {
         ReplicationState::Running => Color::Green,
@@ -233,7 +233,7 @@ const fn color_of(state: ReplicationState) -> Color {
     }
 }
 
-/// A transaction's reason to wait, without the causes that stand at the streams already.
+/// Returns a transaction's reason for waiting, without the causes that are already displayed with the streams.
 fn without_causes(text: &str, status: &Status) -> String {
     let causes = status
         .streams
@@ -243,8 +243,8 @@ fn without_causes(text: &str, status: &Status) -> String {
     causes.fold(text.to_owned(), |text, cause| text.replace(cause.as_str(), "see above"))
 }
 
-/// The whole replica: safe time, and transactions by where they stand.
-fn draw_whole(frame: &mut Frame<'_>, area: Rect, status: &Status, committed: u64) {
+/// Draws the summary of the replica: safe time, and transaction counts by status.
+fn draw_summary(frame: &mut Frame<'_>, area: Rect, status: &Status, commit_rate: u64) {
     let (lag, state) = (status.safe_time_lag_seconds, Replication::of(status).state);
     let lag_color = match lag {
         _ if status.safe_time.is_none() => Color::Yellow,
@@ -259,21 +259,21 @@ fn draw_whole(frame: &mut Frame<'_>, area: Rect, status: &Status, committed: u64
         None => vec![Span::styled(" no safe point yet", lag_color)],
     };
     let counts = &status.transactions;
-    let count = |count: u64, of: &'static str| Line::from(vec![format!("{:>9}", grouped(count)).bold(), of.dim()]);
+    let count = |count: u64, label: &'static str| Line::from(vec![format!("{:>9}", grouped(count)).bold(), label.dim()]);
     let lines = vec![
         Line::from(safe),
         match &status.held_by {
             Some(stream) => Line::from(vec![" held by ".dim(), stream.clone().bold()]).alignment(Alignment::Left),
             None => Line::default(),
         },
-        count(committed, " committed a second"),
+        count(commit_rate, " committed a second"),
         count(counts.pending, " open"),
         count(counts.committed_not_applied, " being applied"),
     ];
     frame.render_widget(Paragraph::new(lines).block(block("safe time").border_style(Style::new().fg(lag_color))), area);
 }
 
-/// Words in lines of this many characters; a longer word has a line of its own.
+/// Wraps text into lines of at most `width` characters. A longer word gets a line of its own.
 fn wrapped(text: &str, width: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split_whitespace() {
@@ -288,21 +288,20 @@ fn wrapped(text: &str, width: usize) -> Vec<String> {
     lines
 }
 
-/// Each stream, those first that somebody must look at: what does not run, and, where not all have room, what holds safe
-/// time. That changes with every look, so it does not move the streams where all are seen.
+/// Returns the lines for all streams, starting with those that need attention: streams that are not running and, if not all streams fit, the one that holds back safe time. That one changes with every poll, so it does not affect the order when all streams fit.
 fn stream_lines(view: &View, status: &Status, area: Rect) -> Vec<Line<'static>> {
     let crowded = status.streams.len() > usize::from(area.height / 2);
     let width = status.streams.iter().map(|stream| stream.name.chars().count()).max().unwrap_or(0);
     let mut lines = Vec::new();
-    let troubles = Replication::of(status).troubles;
+    let problems = Replication::of(status).troubles;
     let mut streams: Vec<_> = status.streams.iter().collect();
-    let holds = |stream: &StreamStatus| crowded && status.held_by.as_ref() == Some(&stream.name);
-    streams.sort_by_key(|stream| (stream.state == StreamCondition::Running, !holds(stream)));
+    let holds_safe_time = |stream: &StreamStatus| crowded && status.held_by.as_ref() == Some(&stream.name);
+    streams.sort_by_key(|stream| (stream.state == StreamCondition::Running, !holds_safe_time(stream)));
     for stream in streams {
-        let records = view.records.get(&stream.name).copied().unwrap_or(0);
+        let records = view.record_rates.get(&stream.name).copied().unwrap_or(0);
         let mut line = vec![
             format!(" {:<width$} ", stream.name).bold(),
-            Span::styled(format!("{} ", stream.state.word()), color(stream.state)),
+            Span::styled(format!("{} ", stream.state.as_str()), color(stream.state)),
             lag_bar(stream, BAR_SECONDS),
             format!(" {:>7}", seconds(stream.lag_seconds)).bold(),
             format!(" {:>9} rec/s", grouped(records)).into(),
@@ -315,10 +314,10 @@ fn stream_lines(view: &View, status: &Status, area: Rect) -> Vec<Line<'static>> 
             line.push(" ◂ safe".dim());
         }
         lines.push(Line::from(line));
-        // What holds several streams up stands once, at the first.
-        for trouble in troubles.iter().filter(|trouble| trouble.streams.first() == Some(&stream.name)) {
+        // A problem that affects several streams is displayed once, under the first.
+        for problem in problems.iter().filter(|trouble| trouble.streams.first() == Some(&stream.name)) {
             let parts =
-                [&trouble.text].into_iter().map(String::as_str).chain(trouble.sql.iter().flat_map(|sql| sql.lines()));
+                [&problem.text].into_iter().map(String::as_str).chain(problem.sql.iter().flat_map(|sql| sql.lines()));
             let parts = parts.flat_map(|part| wrapped(part, usize::from(area.width.saturating_sub(6))));
             lines.extend(parts.map(|part| Line::from(Span::styled(format!("   {part}"), color(stream.state)))));
         }
@@ -343,13 +342,13 @@ mod tests {
         let mut second = first.clone();
         second.transactions.committed_total += 3_000;
         second.streams[0].records_total += 8_400;
-        view.look(first, Vec::new(), 0.0);
-        view.look(second, vec![explain::tests::sample()], 2.0);
-        view.lost = Some("it does not answer".into());
+        view.update(first, Vec::new(), 0.0);
+        view.update(second, vec![explain::tests::sample()], 2.0);
+        view.poll_error = Some("it does not answer".into());
         let mut terminal = Terminal::new(TestBackend::new(90, 26)).unwrap();
         terminal.draw(|frame| view.draw(frame)).unwrap();
         let text = terminal.backend().to_string();
-        let shown = [
+        let expected = [
             "untorn top · replication stopped: 1 of 2 streams stopped",
             "http://127.0.0.1:7100",
             "2500 ms behind the source",
@@ -367,7 +366,7 @@ mod tests {
             "shard-b has not said that it carried everything.",
             "q quits · not ready · leader, epoch 3 · no answer: it does not answer",
         ];
-        for part in shown {
+        for part in expected {
             assert!(text.contains(part), "{part:?} is not on the screen:\n{text}");
         }
     }
@@ -375,7 +374,7 @@ mod tests {
     #[test]
     fn titles_do_not_run_into_each_other() {
         let mut view = View::default();
-        view.look(status::tests::sample(), Vec::new(), 0.0);
+        view.update(status::tests::sample(), Vec::new(), 0.0);
         let drawn = |width| {
             let mut terminal = Terminal::new(TestBackend::new(width, 26)).unwrap();
             terminal.draw(|frame| view.draw(frame)).unwrap();
@@ -383,7 +382,7 @@ mod tests {
         };
         assert!(drawn(90).contains(" commits a second ─") && drawn(90).contains("─ most 0 "));
         assert!(drawn(62).contains(" commits a second ─") && !drawn(62).contains("most"), "{}", drawn(62));
-        // Two wait, and the list of them was not answered.
+        // Two transactions are waiting, but the list of them is empty.
         assert!(drawn(90).contains("the oldest for 4500 ms") && !drawn(90).contains("nothing waits"));
     }
 
@@ -393,7 +392,7 @@ mod tests {
         let mut status = status::tests::sample();
         status.streams[1].cause =
             Some(format!("slot {:?} is gone, {} copy it again: untorn recopy", "b", "and ".repeat(20)).into());
-        view.look(status, Vec::new(), 0.0);
+        view.update(status, Vec::new(), 0.0);
         let mut terminal = Terminal::new(TestBackend::new(60, 30)).unwrap();
         terminal.draw(|frame| view.draw(frame)).unwrap();
         let text = terminal.backend().to_string();
@@ -401,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn of_many_streams_those_that_need_somebody_are_on_the_screen() {
+    fn streams_that_need_attention_stay_on_a_crowded_screen() {
         let mut view = View::default();
         let mut status = status::tests::sample();
         let stream = status.streams.iter().find(|stream| stream.state == StreamCondition::Running).unwrap().clone();
@@ -409,7 +408,7 @@ mod tests {
         status.streams = (0..64).map(named).collect();
         status.streams[63].state = StreamCondition::Stopped;
         status.held_by = Some("shard-40".into());
-        view.look(status, Vec::new(), 0.0);
+        view.update(status, Vec::new(), 0.0);
         let mut terminal = Terminal::new(TestBackend::new(90, 26)).unwrap();
         terminal.draw(|frame| view.draw(frame)).unwrap();
         let text = terminal.backend().to_string();

@@ -1,4 +1,4 @@
-//! The calls that speak of the source servers' WAL positions.
+//! The admin calls that deal with the source servers' WAL positions.
 
 use super::Inspect;
 use crate::applier::{Inspector, ServerCut};
@@ -12,7 +12,7 @@ pub(super) async fn cut(inspect: &dyn Inspect, request: proto::CutRequest) -> Re
     let deadline = deadline(request.timeout_ms);
     let applier = applier(inspect)?;
     let cut = applier.backup_cut(!request.no_archive_wait, deadline);
-    // It says itself what it waited for, unless a question is never answered. Calls from cron must not pile up then.
+    // The cut reports its own timeout, unless one of its requests never returns. Calls from cron must not pile up in that case.
     let cut = timeout_at(deadline + CONNECT_TIMEOUT, cut).await;
     let cut =
         cut.unwrap_or_else(|_| Err("the leader or a source server did not answer in time; see untorn status".into()));

@@ -1,4 +1,4 @@
-//! The model as messages, and back.
+//! Conversions between the admin model and its protobuf messages.
 
 use super::explain::{Cause, Explanation, InvolvedSourceTablet, TransactionStatus, WaitsFor};
 use super::scan::ScanRow;
@@ -15,16 +15,16 @@ use bytes::Bytes;
 /// A message that this build does not understand.
 #[derive(Debug, thiserror::Error)]
 pub enum BadMessage {
-    /// A word from a newer daemon, or none.
+    /// An enum value that is missing, or that only a newer daemon knows.
     #[error("the daemon sent an unknown {0}; use the daemon's version of untorn")]
     Unknown(&'static str),
-    /// A position that is none.
+    /// An invalid position.
     #[error(transparent)]
     Position(#[from] BadPosition),
 }
 
-/// Both ways between one of the model's words and its number on the wire.
-macro_rules! words {
+/// Implements the conversions in both directions between a model enum and its protobuf enum.
+macro_rules! enum_conversions {
     ($model:ident, $message:ident, $what:literal: $($word:ident),*) => {
         impl From<$model> for proto::$message {
             fn from(word: $model) -> Self {
@@ -47,14 +47,14 @@ macro_rules! words {
     };
 }
 
-pub(super) use words;
+pub(super) use enum_conversions;
 
-words!(DaemonRole, Role, "role": Leader, Standby);
-words!(StreamCondition, StreamState, "stream state": Copying, Running, Stopped, Waiting);
-words!(CopyPhase, CopyState, "copy state": Pending, Running, Done);
-words!(TransactionStatus, TransactionStatus, "transaction status":
+enum_conversions!(DaemonRole, Role, "role": Leader, Standby);
+enum_conversions!(StreamCondition, StreamState, "stream state": Copying, Running, Stopped, Waiting);
+enum_conversions!(CopyPhase, CopyState, "copy state": Pending, Running, Done);
+enum_conversions!(TransactionStatus, TransactionStatus, "transaction status":
     Created, Pending, WaitingToCommit, Committed, Applied, Aborted);
-words!(Cause, Cause, "cause":
+enum_conversions!(Cause, Cause, "cause":
     Applying, Commit, Discovery, StartFence, Cut, EarlierWrite, GidInUse, Copy, Apply, StoppedStream, NotPolled,
     BackPressure, Log, Part);
 
@@ -272,7 +272,7 @@ impl From<proto::Column> for Column {
 
 impl From<ScanRow> for proto::ScanRow {
     fn from(row: ScanRow) -> Self {
-        // A row has far fewer columns than a u32 counts.
+        // A row has far fewer than `u32::MAX` columns.
         let nulls = row.cells.iter().zip(0_u32..).filter(|(cell, _)| cell.is_none()).map(|(_, i)| i);
         Self {
             null_columns: nulls.collect(),

@@ -1,30 +1,30 @@
-//! Takes a cut for backups. `coordinator/machine/backup_cut.rs` says why two rounds of marks give one.
+//! Takes a consistent cut for backups. `coordinator/machine/backup_cut.rs` explains why two rounds of WAL marks yield one.
 
 use super::Inspector;
 use super::leader::{LeaderCommand, LeaderHandle};
 use crate::applier::pull::StreamContext;
-use crate::coordinator::{Coordinator, CutBounds, Start, StreamCut};
-use crate::limits::{CUT_LOOK_EVERY, CUT_TRANSACTIONS_MAX};
+use crate::coordinator::{Coordinator, CutBounds, StartPhase, StreamCut};
+use crate::limits::{CUT_POLL_INTERVAL, CUT_TRANSACTIONS_MAX};
 use crate::record::{HybridTime, OpId, SourceTabletId};
 use crate::source::SourceError;
-use crate::source::wal::{Wal, WalMark};
+use crate::source::wal::{Wal, WalPoint};
 use futures::future::join_all;
 use std::sync::Arc;
 use tokio::time::{Instant, sleep, timeout_at};
 
 pub struct BackupCut {
-    /// Everything that had committed by then lies inside.
+    /// The cut contains everything that had committed by this time.
     pub time: HybridTime,
     pub servers: Vec<ServerCut>,
-    /// Ids of marked transactions of which it has only a part.
+    /// IDs of marked transactions that the cut contains only in part.
     pub partial: Vec<String>,
 }
 
 pub struct ServerCut {
     pub name: String,
     pub cut: StreamCut,
-    /// A record beyond the cut: recovery must read one to know that it has arrived.
-    pub beyond: WalMark,
+    /// A record after the cut. Recovery must read one to know that it has reached the cut.
+    pub beyond: WalPoint,
 }
 
 struct ServerToCut<'a> {
@@ -33,41 +33,41 @@ struct ServerToCut<'a> {
     wal: &'a dyn Wal,
 }
 
-/// The leader keeps forgotten transactions until this is dropped, also by a caller who hangs up.
-struct Keeping<'a>(&'a LeaderHandle);
+/// Makes the leader retain transactions that it would garbage-collect. The guard ends that on drop, also if the client disconnects.
+struct RetentionGuard<'a>(&'a LeaderHandle);
 
-impl Drop for Keeping<'_> {
+impl Drop for RetentionGuard<'_> {
     fn drop(&mut self) {
-        // If the leader's queue is full, it stops at its limit.
-        self.0.0.try_send(LeaderCommand::KeepForgotten(false)).ok();
+        // If the leader's queue is full, the leader stops retaining when it reaches its limit.
+        self.0.0.try_send(LeaderCommand::RetainFinished(false)).ok();
     }
 }
 
 impl Inspector {
-    /// Takes a cut that holds everything committed before the call, and waits for the archives if asked to.
+    /// Takes a cut that contains everything committed before the call. If `archived` is set, also waits until the WAL is archived.
     ///
     /// # Errors
-    /// Why there is none, and what to do.
+    /// A message that says why there is no cut and what to do.
     pub async fn backup_cut(&self, archived: bool, deadline: Instant) -> Result<BackupCut, String> {
         let view = self.local_leader.as_ref().ok_or("another process leads; ask that one")?;
         let streams: Vec<_> = self.streams.iter().collect();
         let servers = self.servers_to_cut(&streams).await?;
         if archived {
-            all(join_all(servers.iter().map(|server| server.wal.check_archiving())).await)?;
+            collect_results(join_all(servers.iter().map(|server| server.wal.check_archiving())).await)?;
         }
-        // A backlog is read first, so that it need not be kept.
+        // Wait for any backlog to be read first, so that its transactions need not be retained.
         self.until_passed(&servers, &marks(&servers).await?, deadline).await?;
         let cut = {
-            let turn = timeout_at(deadline, view.cutting.lock()).await;
-            let _turn = turn.map_err(|_| "another cut is still being taken; see untorn status")?;
-            let _keeping = Keeping(&view.leader);
-            view.leader.send(LeaderCommand::KeepForgotten(true)).await;
+            let lock = timeout_at(deadline, view.cut_lock.lock()).await;
+            let _lock = lock.map_err(|_| "another cut is still being taken; see untorn status")?;
+            let _retention = RetentionGuard(&view.leader);
+            view.leader.send(LeaderCommand::RetainFinished(true)).await;
             self.cut_between_marks(&servers, deadline).await?
         };
         if archived {
             let archives =
-                servers.iter().zip(&cut.servers).map(|(server, cut)| server.wal.archive(&cut.beyond, deadline));
-            all(join_all(archives).await)?;
+                servers.iter().zip(&cut.servers).map(|(server, cut)| server.wal.wait_for_archive(&cut.beyond, deadline));
+            collect_results(join_all(archives).await)?;
         }
         Ok(cut)
     }
@@ -95,20 +95,20 @@ impl Inspector {
         Ok(BackupCut { time, servers: servers.collect(), partial })
     }
 
-    /// Every source server, in the order of their streams.
+    /// Returns every source server, ordered by stream ID.
     async fn servers_to_cut<'s>(&self, streams: &'s [Arc<StreamContext>]) -> Result<Vec<ServerToCut<'s>>, String> {
         const NO_WAL: &str = "a cut needs PostgreSQL servers in [source] of the leader's configuration";
         let mut servers = Vec::new();
         for context in streams {
             let (name, wal) = (context.name.clone(), context.source.wal().ok_or(NO_WAL)?);
-            // Before its fence a stream may lack what was prepared before its slot stood.
+            // Before its start fence, a stream may lack transactions that were prepared before its slot existed.
             let stream = self.query(move |coordinator, _| {
                 let (state, record) = (coordinator.state(), coordinator.state().stream_named(&name)?);
-                (state.start == Start::Over && record.joining.is_none() && !record.left).then_some(record.stream)
+                (state.start == StartPhase::Complete && record.joining.is_none() && !record.left).then_some(record.stream)
             });
             let stream = stream.await.map_err(|error| error.to_string())?;
-            let starts = || format!("not ready: {} is still starting; wait with untorn status --wait", context.name);
-            servers.push(ServerToCut { stream: stream.ok_or_else(starts)?, name: &context.name, wal });
+            let still_starting = || format!("not ready: {} is still starting; wait with untorn status --wait", context.name);
+            servers.push(ServerToCut { stream: stream.ok_or_else(still_starting)?, name: &context.name, wal });
         }
         servers.sort_by_key(|server| server.stream);
         if servers.is_empty() { Err(NO_WAL.into()) } else { Ok(servers) }
@@ -117,7 +117,7 @@ impl Inspector {
     async fn until_passed(
         &self,
         servers: &[ServerToCut<'_>],
-        marks: &[WalMark],
+        marks: &[WalPoint],
         deadline: Instant,
     ) -> Result<(), String> {
         for (&ServerToCut { stream, name, .. }, mark) in servers.iter().zip(marks) {
@@ -134,19 +134,19 @@ impl Inspector {
                         "{name} was not read up to the cut in time; see untorn status, or raise --timeout"
                     ));
                 }
-                sleep(CUT_LOOK_EVERY).await;
+                sleep(CUT_POLL_INTERVAL).await;
             }
         }
         Ok(())
     }
 }
 
-async fn marks(servers: &[ServerToCut<'_>]) -> Result<Vec<WalMark>, String> {
-    all(join_all(servers.iter().map(|server| server.wal.mark())).await)
+async fn marks(servers: &[ServerToCut<'_>]) -> Result<Vec<WalPoint>, String> {
+    collect_results(join_all(servers.iter().map(|server| server.wal.write_point())).await)
 }
 
-/// Every answer, or every error.
-fn all<T>(answers: Vec<Result<T, SourceError>>) -> Result<Vec<T>, String> {
-    let errors: Vec<String> = answers.iter().filter_map(|answer| Some(answer.as_ref().err()?.to_string())).collect();
-    if errors.is_empty() { Ok(answers.into_iter().flatten().collect()) } else { Err(errors.join("\n")) }
+/// Returns all values, or all errors joined into one message.
+fn collect_results<T>(results: Vec<Result<T, SourceError>>) -> Result<Vec<T>, String> {
+    let errors: Vec<String> = results.iter().filter_map(|result| Some(result.as_ref().err()?.to_string())).collect();
+    if errors.is_empty() { Ok(results.into_iter().flatten().collect()) } else { Err(errors.join("\n")) }
 }

@@ -1,4 +1,4 @@
-//! Why a running applier, or one of its tasks, came to its end.
+//! Why a running applier, or one of its tasks, exited.
 
 use crate::problem::Problem;
 use crate::record::TableId;
@@ -6,60 +6,60 @@ use crate::source::SourceError;
 use crate::tablet::TabletError;
 use crate::txn_log::LogError;
 
-/// Why the applier ended.
+/// Why the applier exited.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ExitReason {
-    /// It was asked to, and everything that was on its way has arrived.
+    /// A drain was requested, and all work in flight completed.
     #[error("drained")]
     Drained,
-    /// It was asked to, and something that was on its way did not arrive in time; it is resumed at the next start.
+    /// A drain was requested, and some work in flight did not complete in time. It is resumed at the next start.
     #[error("stopped before everything on its way had arrived: {0}")]
     NotDrained(String),
-    /// Another process owns the log now: whatever this one still did would be refused.
+    /// Another process owns the transaction log now, so any further write by this one would be rejected.
     #[error("another process has taken over: {0}")]
     Fenced(String),
-    /// The log, or a tablet in this process, failed for good (rule "failed barrier"): only a new start may read what is on disk.
+    /// The transaction log, or a tablet in this process, failed permanently (rule "failed barrier"). Only a restart may read what is on disk.
     #[error("{0}")]
     Failed(String),
 }
 
 impl ExitReason {
-    /// The end that a log's error means; `None` for those that may pass.
-    pub(super) fn of_log(error: &LogError) -> Option<Self> {
+    /// Returns the exit reason for a transaction log error, or `None` if the error may be transient.
+    pub(super) fn from_log_error(error: &LogError) -> Option<Self> {
         match error {
             LogError::Conflict { .. } | LogError::Fenced { .. } => Some(Self::Fenced(error.to_string())),
-            LogError::Damaged(_) | LogError::Poisoned(_) | LogError::Unfit(_) => Some(Self::Failed(error.to_string())),
+            LogError::Damaged(_) | LogError::Poisoned(_) | LogError::Unusable(_) => Some(Self::Failed(error.to_string())),
             LogError::Indeterminate(_) | LogError::Unavailable(_) => None,
         }
     }
 }
 
-/// Why a stream's session came to its end.
+/// Why a stream's session ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum SessionError {
-    /// It may work again after a while.
+    /// A transient error: the session is retried.
     Retry(Problem),
-    /// Somebody must mend it; the stream stops by name.
+    /// An operator must fix the cause. The stream stops with an explicit error.
     Stop(Problem),
-    /// The leader has the stream stand still by name, and knows when that is over.
-    StandStill(Problem),
-    /// Another puller has the stream: this one leaves it alone while that one lives.
+    /// The leader has blocked the stream with an explicit error, and knows when it may resume.
+    Blocked(Problem),
+    /// Another puller owns the stream. This one does not take it back while that one is alive.
     Fenced(Problem),
-    /// A replica tablet lacks a row of this table, which is to be copied again.
+    /// A replica tablet lacks a row of this table, so the table must be copied again.
     LacksRow(TableId, Problem),
-    /// The whole applier must end.
-    Ended(ExitReason),
+    /// The whole applier must exit.
+    Exit(ExitReason),
 }
 
 impl SessionError {
-    /// Why, for people; `None` where that is said elsewhere.
+    /// Returns the problem to report, or `None` if it is reported elsewhere.
     pub(super) fn cause(&self) -> Option<Problem> {
         match self {
-            Self::Retry(cause) | Self::Stop(cause) | Self::StandStill(cause) | Self::Fenced(cause) => {
+            Self::Retry(cause) | Self::Stop(cause) | Self::Blocked(cause) | Self::Fenced(cause) => {
                 Some(cause.clone())
             }
             Self::LacksRow(_, cause) => Some(cause.clone()),
-            Self::Ended(_) => None,
+            Self::Exit(_) => None,
         }
     }
 }
@@ -77,7 +77,7 @@ impl From<super::leader::LeaderError> for SessionError {
     fn from(error: super::leader::LeaderError) -> Self {
         match error {
             super::leader::LeaderError::Stop(cause) => Self::Stop(cause),
-            super::leader::LeaderError::Refused(cause) => Self::StandStill(cause),
+            super::leader::LeaderError::Refused(cause) => Self::Blocked(cause),
             super::leader::LeaderError::Fenced(cause) => Self::Fenced(cause.into()),
             other => Self::Retry(other.to_string().into()),
         }
@@ -85,16 +85,16 @@ impl From<super::leader::LeaderError> for SessionError {
 }
 
 impl SessionError {
-    /// What a tablet's error means for the stream that met it. `here` says whether the tablet lives in this process.
-    pub(super) fn of_tablet(name: &str, here: bool, error: &TabletError) -> Self {
+    /// Converts a tablet's error for the stream that encountered it. `in_process` is whether the tablet runs in this process.
+    pub(super) fn from_tablet_error(name: &str, in_process: bool, error: &TabletError) -> Self {
         let cause = error.problem(name);
         match error {
             TabletError::Refused(_)
             | TabletError::RefusedWrite(_)
             | TabletError::RefusedCopies(_)
             | TabletError::WrittenTwice { .. } => Self::Stop(cause),
-            TabletError::LacksRow { table, .. } => Self::LacksRow(*table, cause),
-            TabletError::Poisoned(_) if here => Self::Ended(ExitReason::Failed(cause.to_string())),
+            TabletError::MissingRow { table, .. } => Self::LacksRow(*table, cause),
+            TabletError::Poisoned(_) if in_process => Self::Exit(ExitReason::Failed(cause.to_string())),
             _ => Self::Retry(cause),
         }
     }

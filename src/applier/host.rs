@@ -1,5 +1,4 @@
-//! What an applier takes from the machine that it runs on. The simulator puts its own in place: a clock that it moves, a
-//! seed, and the log as a task like every other, so that a run can be repeated to the letter.
+//! What an applier needs from the machine that it runs on. The simulator substitutes its own: a clock that it controls, a seed, and the transaction log as an ordinary task, so that a run is exactly reproducible.
 
 use crate::limits::{APPLY_BATCH_DECISIONS, SNAPSHOT_AFTER_BYTES};
 use crate::record::HybridTime;
@@ -10,7 +9,7 @@ use std::time::SystemTime;
 pub struct Clock(Arc<dyn Fn() -> HybridTime + Send + Sync>);
 
 impl Clock {
-    /// A clock that answers what this function does.
+    /// Creates a clock that reads the time from this function.
     #[must_use]
     pub fn new(now: impl Fn() -> HybridTime + Send + Sync + 'static) -> Self {
         Self(Arc::new(now))
@@ -26,13 +25,13 @@ impl Clock {
 #[derive(Clone)]
 pub struct Host {
     pub clock: Clock,
-    /// Where the jitter of waits comes from.
+    /// The seed for the jitter of retry delays.
     pub seed: u64,
-    /// Whether the log runs on a thread of its own, because its engine blocks; else it is a task of the runtime.
+    /// Whether the transaction log runs on its own thread because its engine blocks. Otherwise it is a task on the runtime.
     pub log_blocks: bool,
     /// Bytes of log entries after which a snapshot is due; see [`SNAPSHOT_AFTER_BYTES`].
     pub snapshot_after_bytes: usize,
-    /// Decisions that a replica tablet is handed at once; see [`APPLY_BATCH_DECISIONS`].
+    /// Decisions that are sent to a replica tablet at once; see [`APPLY_BATCH_DECISIONS`].
     pub apply_batch: usize,
 }
 
@@ -53,7 +52,7 @@ impl Default for Host {
 }
 
 impl Host {
-    /// A seed for the jitter of one task's waits.
+    /// Returns the seed for the jitter of one task's retry delays.
     pub(super) fn seed(&self, index: usize) -> u64 {
         self.seed | index as u64
     }

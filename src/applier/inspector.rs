@@ -1,4 +1,4 @@
-//! A running applier as others look at it.
+//! The interface for querying a running applier.
 
 use super::host::Clock;
 use super::leader::{LeaderCommand, LeaderHandle};
@@ -29,7 +29,7 @@ use tokio::sync::watch;
 /// How long a scrape waits for a tablet.
 const STATS_DEADLINE: Duration = Duration::from_millis(500);
 
-/// What a running applier can be asked. Clones are cheap.
+/// A handle for querying a running applier. Clones are cheap.
 #[derive(Clone)]
 pub struct Inspector {
     pub(super) local_leader: Option<LeaderView>,
@@ -39,7 +39,7 @@ pub struct Inspector {
     pub(super) table_checks: watch::Receiver<TableChecks>,
 }
 
-/// The part that only a process has that owns the transaction records.
+/// The state that exists only in the process that is the transaction leader.
 #[derive(Clone)]
 pub(super) struct LeaderView {
     pub(super) leader: LeaderHandle,
@@ -50,18 +50,18 @@ pub(super) struct LeaderView {
     pub(super) queues: Vec<Arc<ApplyQueue>>,
     pub(super) finished: Arc<FinishedCounts>,
     pub(super) log_stall: Arc<super::leader_task::LogStall>,
-    /// Held while a cut for backups is taken.
-    pub(super) cutting: Arc<tokio::sync::Mutex<()>>,
+    /// Locked while a backup cut is being taken.
+    pub(super) cut_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Inspector {
-    /// Reads of the replica; `None` where another process leads.
+    /// Returns a reader of the replica, or `None` if another process leads.
     #[must_use]
     pub fn reader(&self) -> Option<Reader> {
         self.local_leader.as_ref().map(|local_leader| local_leader.reader.clone())
     }
 
-    /// Transactions over the replica's tables and those of one's own.
+    /// Returns the interface for transactions over replicated and local tables.
     ///
     /// # Errors
     /// Another process leads, or the replica is a PostgreSQL server.
@@ -81,30 +81,27 @@ impl Inspector {
     }
 
     /// See [`LeaderHandle::readable_point`].
-    ///
-    /// # Errors
-    /// See [`NotReady`].
     pub async fn readable_point(&self, table: &str, at: ReadPoint, may_wait: bool) -> Result<ReadPoint, NotReady> {
         let view = self.local_leader.as_ref().ok_or(NotReady::Start)?;
         view.leader.readable_point(&view.reader, table, at, may_wait).await
     }
 
-    /// The epoch of this process' ownership of the log; `None` where another process leads.
+    /// Returns the epoch under which this process owns the transaction log, or `None` if another process leads.
     #[must_use]
     pub fn epoch(&self) -> Option<Epoch> {
         self.local_leader.as_ref().map(|local_leader| local_leader.epoch)
     }
 
-    /// For how long the log has taken no writes, and why, if that is worth a word.
+    /// Returns how long the transaction log has accepted no writes, and why, if that is long enough to report.
     #[must_use]
     pub fn log_stall(&self) -> Option<(Duration, String)> {
-        self.local_leader.as_ref()?.log_stall.now()
+        self.local_leader.as_ref()?.log_stall.current()
     }
 
-    /// Looks at the transaction leader's machine, between two inputs. What is asked must be quick.
+    /// Runs a query on the coordinator between two inputs. The query must be quick.
     ///
     /// # Errors
-    /// Another process leads, or the leader has ended.
+    /// Another process leads, or the leader has exited.
     pub async fn query<T: Send + 'static>(
         &self,
         query: impl FnOnce(&Coordinator, HybridTime) -> T + Send + 'static,
@@ -115,26 +112,26 @@ impl Inspector {
         }
     }
 
-    /// A warning, if markers have come that had no effect.
+    /// Returns a warning if markers were received that had no effect.
     #[must_use]
     pub fn ignored_markers(&self) -> Option<String> {
         self.local_leader.as_ref()?.pullers.borrow().ignored_markers.clone()
     }
 
-    /// What the last check of the tables has found.
+    /// Returns the results of the last table check.
     #[must_use]
     pub fn table_checks(&self) -> TableChecks {
         self.table_checks.borrow().clone()
     }
 
-    /// For how long a stream's server has had flushed changes that this process has not read.
+    /// Returns how long a stream's server has had flushed changes that this process has not read.
     #[must_use]
     pub fn source_lag(&self, name: &str) -> Duration {
         let pulled = self.streams.named(name).filter(|context| context.progress().backlog_end > OpId::ZERO);
         pulled.map_or(Duration::ZERO, |context| context.source.lag())
     }
 
-    /// Whether the tables of this stream are checked: those of a PostgreSQL source.
+    /// Whether this stream's tables are checked, which is the case for a PostgreSQL source.
     #[must_use]
     pub fn checks_tables(&self, name: &str) -> bool {
         self.streams.named(name).is_some_and(|context| context.source.tables().is_some())
@@ -146,19 +143,19 @@ impl Inspector {
         self.streams.named(name)?.source.tables()?.altered_ago()
     }
 
-    /// Whether readers of every replica tablet see the log up to here.
+    /// Whether the transaction log up to this position is visible on every replica tablet.
     #[must_use]
-    pub fn shows(&self, position: LogPosition) -> bool {
-        self.reader().is_some_and(|reader| reader.shows(position))
+    pub fn is_visible(&self, position: LogPosition) -> bool {
+        self.reader().is_some_and(|reader| reader.is_visible(position))
     }
 
-    /// For each server of a PostgreSQL replica, the SQL after which a new data directory can copy to it.
+    /// Returns, for each server of a PostgreSQL replica, the SQL that resets it so that a new data directory can copy to it.
     #[must_use]
     pub fn reset_sql(&self) -> Vec<(String, String)> {
         self.replica_schema().map(ReplicaSchema::reset_sql).unwrap_or_default()
     }
 
-    /// The tables of a PostgreSQL replica in which two source servers had the same key.
+    /// Returns the tables of a PostgreSQL replica in which two source servers had the same key.
     #[must_use]
     pub fn overlaps(&self) -> Arc<TableProblems> {
         self.replica_schema().map(ReplicaSchema::overlaps).unwrap_or_default()
@@ -168,26 +165,25 @@ impl Inspector {
         self.local_leader.as_ref()?.reader.replica_schema()
     }
 
-    /// What the sources say that somebody should look at.
+    /// Returns the sources' warnings for the operator.
     #[must_use]
-    pub fn remarks(&self) -> Vec<String> {
-        let mut remarks: Vec<String> = self.streams.iter().filter_map(|context| context.source.remark()).collect();
-        remarks.dedup();
-        remarks
+    pub fn source_warnings(&self) -> Vec<String> {
+        let mut warnings: Vec<String> = self.streams.iter().filter_map(|context| context.source.warning()).collect();
+        warnings.dedup();
+        warnings
     }
 
-    /// Asks for copies of tables: of a stream, of a table, or of one's part of the other. Answers them by stream and name,
-    /// or why there are none.
+    /// Requests new copies of a stream's tables, of one table, or of one stream's part of a table. Returns the requested tables by stream and name, or why there are none.
     ///
     /// # Errors
-    /// Another process leads, or the leader has ended.
+    /// Another process leads, or the leader has exited.
     pub async fn recopy(
         &self,
         stream: Option<&str>,
         table: Option<&str>,
     ) -> Result<Result<Vec<(String, String)>, String>, LeaderError> {
         let (stream, table) = (stream.map(str::to_owned), table.map(str::to_owned));
-        // Once a CDC service's streams have left there is no way on without a copy. One tablet that answers speaks for all.
+        // Once a CDC service's streams have left, only a copy can resume replication, so check first that copies work. One tablet's response counts for all.
         let mut checks: FuturesUnordered<_> =
             self.streams.iter().map(|context| async move { context.source.check_copies().await }).collect();
         while let Some(Err(error)) = checks.next().await {
@@ -196,7 +192,7 @@ impl Inspector {
             }
         }
         if let Some(context) = stream.as_ref().filter(|_| table.is_none()).and_then(|name| self.streams.named(name)) {
-            // Whether it needs a new slot is known once it has tried to connect.
+            // Whether the stream needs a new slot is known only after it has tried to connect.
             let connected = async {
                 while context.source.tables().is_some() && context.progress().state == StreamState::NotPolled {
                     tokio::time::sleep(Duration::from_millis(50)).await;
@@ -204,28 +200,28 @@ impl Inspector {
             };
             tokio::time::timeout(crate::limits::CONNECT_TIMEOUT, connected).await.ok();
         }
-        let asked = match &self.local_leader {
-            Some(local_leader) => local_leader.leader.ask(|reply| LeaderCommand::Recopy { stream, table, reply }).await,
+        let result = match &self.local_leader {
+            Some(local_leader) => local_leader.leader.request(|reply| LeaderCommand::Recopy { stream, table, reply }).await,
             None => Err(LeaderError::Unavailable("it lives in another process; ask that one".into())),
         };
-        if let Ok(Ok(copied)) = &asked {
-            // A stream that stopped at what the copy brings goes on now.
+        if let Ok(Ok(copied)) = &result {
+            // A stream that stopped on an error that the copy fixes resumes now.
             let is_copied = |context: &Arc<StreamContext>| copied.iter().any(|(name, _)| *name == context.name);
             for context in self.streams.iter().filter(is_copied) {
                 context.request_retry();
             }
         }
-        asked
+        result
     }
 
-    /// Sets the gauges that only the runtime knows: the budget, and what the replica tablets hold.
+    /// Sets the gauges that only the runtime knows: the memory budget, and the replica tablets' provisional records.
     pub async fn set_gauges(&self) {
         let (used, total) = self.budget();
         gauge!(BUDGET).set(total as f64);
         gauge!(BUDGET_USED).set(used as f64);
         gauge!(BUDGET_FREE).set(self.budget.free() as f64);
-        for (index, context) in self.streams.placed() {
-            gauge!(STREAM_IN_WORK, STREAM => context.name.clone()).set(self.budget.held_by(index) as f64);
+        for (index, context) in self.streams.indexed() {
+            gauge!(STREAM_IN_WORK, STREAM => context.name.clone()).set(self.budget.used_by(index) as f64);
         }
         let Some(LeaderView { local, .. }) = &self.local_leader else { return };
         local.set_gauges();
@@ -242,81 +238,79 @@ impl Inspector {
         gauge!(PROVISIONAL_OLDEST).set(self.query(oldest).await.unwrap_or(WITHDRAWN));
     }
 
-    /// The replica tablets by name, with what each holds if it says so soon; none where another process leads.
+    /// Returns each replica tablet's name, with its statistics if it responds in time. Empty if another process leads.
     pub async fn tablet_stats(&self) -> Vec<(String, Option<TabletStats>)> {
         let Some(reader) = self.reader() else { return Vec::new() };
-        let mut asked = FuturesOrdered::new();
+        let mut requests = FuturesOrdered::new();
         for tablet in reader.tablets.named() {
             let stats = tokio::time::timeout(STATS_DEADLINE, tablet.leader.stats());
-            asked.push_back(async { (tablet.name.clone(), stats.await.ok().and_then(Result::ok)) });
+            requests.push_back(async { (tablet.name.clone(), stats.await.ok().and_then(Result::ok)) });
         }
-        asked.collect().await
+        requests.collect().await
     }
 
-    /// Why replica tablets are of no use now. It asks tablet servers, and may take as long as [`Self::tablet_stats`].
-    pub async fn tablet_troubles(&self) -> Vec<String> {
-        let holds = self.holds();
-        let are_remote = self.reader().is_some_and(|reader| !reader.tablets.are_here());
+    /// Returns the reasons why replica tablets are currently unusable. It queries tablet servers, and may take as long as [`Self::tablet_stats`].
+    pub async fn tablet_problems(&self) -> Vec<String> {
+        let failures = self.apply_failures();
+        let are_remote = self.reader().is_some_and(|reader| !reader.tablets.are_in_process());
         let stats = if are_remote { self.tablet_stats().await } else { Vec::new() };
-        let silent =
-            stats.iter().filter(|(name, stats)| stats.is_none() && holds.iter().all(|hold| hold.tablet != *name));
-        let silent = silent.map(|(name, _)| format!("replica tablet {name} does not answer; start its tablet server"));
-        holds.iter().map(|hold| hold.cause.to_string()).chain(silent).collect()
+        let unresponsive =
+            stats.iter().filter(|(name, stats)| stats.is_none() && failures.iter().all(|failure| failure.tablet != *name));
+        let unresponsive = unresponsive.map(|(name, _)| format!("replica tablet {name} does not answer; start its tablet server"));
+        failures.iter().map(|failure| failure.cause.to_string()).chain(unresponsive).collect()
     }
 
-    /// The sources of this process' configuration, in its order.
+    /// Returns the sources of this process, in configuration order.
     #[must_use]
     pub fn sources(&self) -> Vec<Arc<dyn Source>> {
         self.streams.iter().map(|context| Arc::clone(&context.source)).collect()
     }
 
-    /// The streams of this process' configuration, in its order, and how far it has pulled each.
+    /// Returns the name and progress of each stream of this process, in configuration order.
     pub fn all_progress(&self) -> impl Iterator<Item = (String, StreamProgress)> {
         self.streams.iter().map(|context| (context.name.clone(), context.progress()))
     }
 
-    /// How far this process has pulled a stream; `None` for one that it does not have.
+    /// Returns a stream's progress, or `None` if this process does not have that stream.
     #[must_use]
     pub fn progress(&self, name: &str) -> Option<StreamProgress> {
         self.streams.named(name).map(|context| context.progress())
     }
 
-    /// What a stream's puller says that it does, wherever it lives; one that was not heard for long is gone. Where another
-    /// process leads, this process' own.
+    /// Returns the state that a stream's puller last reported, whichever process it runs in. A puller without a recent heartbeat counts as absent. If another process leads, returns the state of this process's own puller.
     #[must_use]
     pub fn stream_state(&self, stream: SourceTabletId, name: &str) -> StreamState {
         match &self.local_leader {
             Some(local_leader) => {
                 let pullers = local_leader.pullers.borrow();
-                let alive = pullers.is_alive(stream, self.clock.now());
-                pullers.states.get(&stream).filter(|_| alive).cloned()
+                let is_alive = pullers.is_alive(stream, self.clock.now());
+                pullers.states.get(&stream).filter(|_| is_alive).cloned()
             }
             None => self.progress(name).map(|progress| progress.state),
         }
         .unwrap_or_default()
     }
 
-    /// Whether a puller of the stream has been heard of lately; `false` where another process leads.
+    /// Whether a puller of the stream has sent a heartbeat recently. `false` if another process leads.
     #[must_use]
     pub fn has_puller(&self, stream: SourceTabletId) -> bool {
         self.local_leader.as_ref().is_some_and(|leader| leader.pullers.borrow().is_alive(stream, self.clock.now()))
     }
 
-    /// When a stream's source answered last, as far as its puller's word goes, wherever that lives; when it was asked first, where
-    /// it never did. `None` where another process leads.
+    /// Returns when a stream's source last responded according to its puller, or the time of the first attempt if it never has. `None` if another process leads.
     #[must_use]
-    pub fn answered(&self, stream: SourceTabletId) -> Option<HybridTime> {
-        self.local_leader.as_ref().and_then(|local_leader| local_leader.pullers.borrow().answered.get(&stream).copied())
+    pub fn source_responded_at(&self, stream: SourceTabletId) -> Option<HybridTime> {
+        self.local_leader.as_ref().and_then(|local_leader| local_leader.pullers.borrow().responded_at.get(&stream).copied())
     }
 
-    /// Transactions committed and aborted since this process started; none where another process leads.
+    /// Returns the numbers of transactions committed and aborted since this process started; zeros if another process leads.
     #[must_use]
     pub fn finished(&self) -> [u64; 2] {
         let Some(LeaderView { finished, .. }) = &self.local_leader else { return [0, 0] };
         [&finished.committed, &finished.aborted].map(|count| count.load(Ordering::Relaxed))
     }
 
-    /// Bytes of records on their way, and how many there may be.
+    /// Returns the bytes of records in flight, and their limit.
     #[must_use]
     pub fn budget(&self) -> (usize, usize) {
         self.budget.in_use()

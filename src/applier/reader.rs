@@ -1,13 +1,13 @@
-//! Reading the replica: a read point first, then tablet by tablet (rule "one commit").
+//! Reads the replica: fixes a read point first, then reads tablet by tablet (rule "one commit").
 
 use super::ScanAt;
 use super::leader::{LeaderError, LeaderHandle};
 use super::read_state::{ReadState, SchemaVersions};
 use super::tablets::{Tablet, Tablets};
 use crate::coordinator::{Absence, ReadPoint, TabletMap};
-use crate::limits::{PAGE_BYTES, READ_PATIENCE_MS, SHOWN_COPY_PATIENCE};
+use crate::limits::{PAGE_BYTES, READ_RETRY_TIMEOUT_MS, VISIBLE_COPY_TIMEOUT};
 use crate::problem::Kind;
-use crate::record::{HybridTime, Key, LogPosition, TableId, TableSchema, means_table};
+use crate::record::{HybridTime, Key, LogPosition, TableId, TableSchema, matches_table};
 use crate::router::Router;
 use crate::tablet::schema::ReplicaSchema;
 use crate::tablet::{ReadPage, ReadRequest, TabletError, TabletSnapshot, VersionedRow};
@@ -16,13 +16,13 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// How soon a page is asked for again, if its tablet did not take time to answer.
-pub(super) const ASKED_AGAIN_AFTER: Duration = Duration::from_millis(100);
+/// The delay before a failed read is retried.
+pub(super) const READ_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Reads of a running applier's replica. Clones are cheap.
+/// A handle for reading a running applier's replica. Clones are cheap.
 #[derive(Clone)]
 pub struct Reader {
-    pub(super) shown: watch::Receiver<ReadState>,
+    pub(super) read_state: watch::Receiver<ReadState>,
     pub(super) tablets: Tablets,
     pub(super) queues: Arc<[Arc<super::tablets::ApplyQueue>]>,
 }
@@ -30,36 +30,36 @@ pub struct Reader {
 /// Why there is no read point.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotReady {
-    /// Nothing may be shown before the start is over: every initial copy, and the start fence.
+    /// Nothing is visible until every initial copy has finished and the start fence is passed.
     #[error("nothing may be shown before every initial copy is done and the start fence is passed")]
     Start,
-    /// There is no safe point yet: some stream has not said how far it is.
+    /// There is no safe read point yet, because some stream has not reported its progress.
     #[error("there is no safe point yet: not every stream has said how far it is")]
     NoSafePoint,
-    /// The replica's server has not been given the first cut yet.
+    /// The first cut has not been written to the replica server yet.
     #[error("{tablet} shows nothing yet: the first cut is being written to it")]
     FirstCut {
-        /// The replica tablet that shows nothing.
+        /// The replica tablet that has no visible data yet.
         tablet: String,
     },
-    /// A crash of the replica's server emptied tables.
+    /// A crash of the replica server emptied UNLOGGED tables.
     #[error(
         "{tablet} lost the rows of {tables} with a crash of its server, because they are UNLOGGED there: they are copied again"
     )]
     Emptied { tablet: String, tables: String },
-    /// The replica keeps no versions.
+    /// The replica stores no old versions, so it cannot be read at a past time.
     #[error("the replica keeps one moment of every row: it is read at safe or latest, and both are what it shows now")]
-    OneMoment,
-    /// The time lies above safe time.
+    NoVersions,
+    /// The requested time is after safe time.
     #[error("{asked} lies above safe time, which is {safe}; ask later, or read at safe time")]
     AboveSafeTime {
-        /// What was asked for.
+        /// The requested time.
         asked: HybridTime,
         safe: HybridTime,
     },
     #[error("table {table} is being copied from {stream}, and not shown yet")]
     Copying { table: String, stream: String },
-    /// The replica lacks rows of that time, and why.
+    /// The replica lacks rows at that time. The message says why.
     #[error("{0}")]
     Incomplete(String),
     #[error(transparent)]
@@ -67,21 +67,18 @@ pub enum NotReady {
 }
 
 impl NotReady {
-    /// Whether the same may be read after a while.
+    /// Whether the same read may succeed later.
     #[must_use]
-    pub fn passes(&self) -> bool {
-        !matches!(self, Self::OneMoment | Self::AboveSafeTime { .. } | Self::Incomplete(_))
+    pub fn is_transient(&self) -> bool {
+        !matches!(self, Self::NoVersions | Self::AboveSafeTime { .. } | Self::Incomplete(_))
     }
 }
 
 impl LeaderHandle {
-    /// That a replicated table is whole at a read point.
-    ///
-    /// # Errors
-    /// See [`NotReady`].
+    /// Checks that a replicated table is complete at a read point.
     pub async fn check_readable(&self, table: &str, ReadPoint { position, time }: ReadPoint) -> Result<(), NotReady> {
         let table = table.to_owned();
-        let missed = self.query(move |coordinator, _| {
+        let not_ready = self.query(move |coordinator, _| {
             let state = coordinator.state();
             if let Some(stream) = state.unreadable(&table, position) {
                 return Some(NotReady::Copying { stream: state.stream_name(stream).to_owned(), table });
@@ -99,14 +96,10 @@ impl LeaderHandle {
                 record.name
             )))
         });
-        missed.await?.map_or(Ok(()), Err)
+        not_ready.await?.map_or(Ok(()), Err)
     }
 
-    /// `at`, if the table is whole there. Safe time is a moment behind a copy that has just been shown: who `may_wait` gets the first
-    /// safe point that has the copy.
-    ///
-    /// # Errors
-    /// See [`NotReady`].
+    /// Returns `at` if the table is complete there. Safe time lags briefly behind a copy that has just become visible; with `may_wait`, this returns the first safe read point that includes the copy.
     pub async fn readable_point(
         &self,
         reader: &Reader,
@@ -114,15 +107,15 @@ impl LeaderHandle {
         mut at: ReadPoint,
         may_wait: bool,
     ) -> Result<ReadPoint, NotReady> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         while let Err(refusal) = self.check_readable(table, at).await {
-            // Even the latest point that readers know may be behind the log.
+            // Even the latest read point that readers know may lag behind the transaction log.
             let at_the_end = ReadPoint { position: LogPosition(u64::MAX), ..reader.latest()? };
-            let is_patient = may_wait && refusal.passes() && begun.elapsed() < SHOWN_COPY_PATIENCE;
-            if !is_patient || self.check_readable(table, at_the_end).await.is_err() {
+            let should_wait = may_wait && refusal.is_transient() && started_at.elapsed() < VISIBLE_COPY_TIMEOUT;
+            if !should_wait || self.check_readable(table, at_the_end).await.is_err() {
                 return Err(refusal);
             }
-            tokio::time::sleep(ASKED_AGAIN_AFTER).await;
+            tokio::time::sleep(READ_RETRY_DELAY).await;
             at = reader.safe()?;
         }
         Ok(at)
@@ -130,9 +123,9 @@ impl LeaderHandle {
 }
 
 impl Reader {
-    /// Whether readers of every replica tablet see the log up to here.
-    pub(super) fn shows(&self, position: LogPosition) -> bool {
-        self.tablets.named().iter().all(|tablet| tablet.leader.shows(position))
+    /// Whether the transaction log up to this position is visible on every replica tablet.
+    pub(super) fn is_visible(&self, position: LogPosition) -> bool {
+        self.tablets.named().iter().all(|tablet| tablet.leader.is_visible_through(position))
     }
 
     /// The catalog of a PostgreSQL replica.
@@ -140,32 +133,25 @@ impl Reader {
         self.tablets.named().iter().find_map(|tablet| tablet.leader.schema())
     }
 
-    /// Every transaction that is decided.
-    ///
-    /// # Errors
-    /// See [`NotReady`].
+    /// Returns the read point that includes every decided transaction.
     pub fn latest(&self) -> Result<ReadPoint, NotReady> {
-        let latest = self.shown.borrow().latest.ok_or(NotReady::Start)?;
-        self.first_cut()?;
+        let latest = self.read_state.borrow().latest.ok_or(NotReady::Start)?;
+        self.check_tablets_ready()?;
         Ok(latest)
     }
 
-    /// The replica at safe time.
-    ///
-    /// # Errors
-    /// See [`NotReady`].
+    /// Returns the read point at safe time.
     pub fn safe(&self) -> Result<ReadPoint, NotReady> {
         let (latest, safe) = {
-            let shown = self.shown.borrow();
-            (shown.latest, shown.safe)
+            let state = self.read_state.borrow();
+            (state.latest, state.safe)
         };
         let safe = latest.and(safe).ok_or(if latest.is_none() { NotReady::Start } else { NotReady::NoSafePoint })?;
-        self.first_cut()?;
+        self.check_tablets_ready()?;
         Ok(safe)
     }
 
-    /// # Errors
-    /// See [`NotReady`].
+    /// Resolves a requested read point.
     pub fn point(&self, at: ScanAt) -> Result<ReadPoint, NotReady> {
         match at {
             ScanAt::Safe => self.safe(),
@@ -174,10 +160,10 @@ impl Reader {
         }
     }
 
-    /// That every tablet serves its readers.
-    fn first_cut(&self) -> Result<(), NotReady> {
+    /// Checks that every tablet is ready to serve reads.
+    fn check_tablets_ready(&self) -> Result<(), NotReady> {
         for tablet in self.tablets.named().iter() {
-            if !tablet.leader.is_shown() {
+            if !tablet.leader.is_readable() {
                 return Err(NotReady::FirstCut { tablet: tablet.name.clone() });
             }
             let emptied = tablet.leader.emptied_tables();
@@ -188,13 +174,10 @@ impl Reader {
         Ok(())
     }
 
-    /// The replica at a hybrid time at or below safe time.
-    ///
-    /// # Errors
-    /// See [`NotReady`].
+    /// Returns the read point at a hybrid time, which must not be after safe time.
     pub fn at(&self, time: HybridTime) -> Result<ReadPoint, NotReady> {
         if !self.keeps_versions() {
-            return Err(NotReady::OneMoment);
+            return Err(NotReady::NoVersions);
         }
         let safe = self.safe()?;
         if time > safe.time {
@@ -203,98 +186,88 @@ impl Reader {
         Ok(ReadPoint { time, ..safe })
     }
 
-    /// Whether the replica keeps versions, so that any read point can be read; else only what it shows now.
+    /// Whether the replica stores old versions, so that any read point can be read. Otherwise only its current state can.
     #[must_use]
     pub fn keeps_versions(&self) -> bool {
         self.tablets.named().iter().all(|tablet| tablet.leader.keeps_versions())
     }
 
-    /// How far readers may read, as it moves.
+    /// Subscribes to the read points that are available to readers.
     #[must_use]
-    pub fn shown(&self) -> watch::Receiver<ReadState> {
-        self.shown.clone()
+    pub fn read_state(&self) -> watch::Receiver<ReadState> {
+        self.read_state.clone()
     }
 
-    /// Every version of every table's shape.
+    /// Returns every version of every table's schema.
     #[must_use]
     pub fn schemas(&self) -> Arc<SchemaVersions> {
-        Arc::clone(&self.shown.borrow().tables)
+        Arc::clone(&self.read_state.borrow().tables)
     }
 
-    /// A table's shape now.
+    /// Returns a table's current schema.
     #[must_use]
     pub fn table(&self, name: &str) -> Option<TableSchema> {
         let schemas = self.schemas();
         let exact = schemas.iter().rfind(|schema| schema.name == name);
-        exact.or_else(|| schemas.iter().rfind(|schema| means_table(name, &schema.name))).cloned()
+        exact.or_else(|| schemas.iter().rfind(|schema| matches_table(name, &schema.name))).cloned()
     }
 
     /// How many replica tablets the map has.
     #[must_use]
     pub fn tablet_count(&self) -> usize {
-        self.shown.borrow().map.tablets.len()
+        self.read_state.borrow().map.tablets.len()
     }
 
-    /// Reads a page from one replica tablet of the map; one that is behind or away is asked again for a while.
-    ///
-    /// # Errors
-    /// See [`TabletError`].
+    /// Reads a page from the replica tablet at this index in the map. Retries for a while if the tablet is lagging or unreachable.
     pub async fn page(&self, tablet: usize, request: ReadRequest) -> Result<ReadPage, TabletError> {
         let tablet = self.mapped(tablet)?;
-        let patience = Instant::now() + Duration::from_millis(READ_PATIENCE_MS);
+        let deadline = Instant::now() + Duration::from_millis(READ_RETRY_TIMEOUT_MS);
         loop {
-            // Waiting does not bring back what a tablet has lost.
-            let mut holds = self.queues.iter().filter_map(|queue| queue.hold_now());
-            if let Some(hold) = holds.find(|hold| hold.tablet == tablet.name && hold.cause.kind == Kind::ReplicaLost) {
-                return Err(TabletError::Refused(hold.cause));
+            // Waiting does not bring back data that a tablet has lost.
+            let mut failures = self.queues.iter().filter_map(|queue| queue.failure());
+            if let Some(failure) = failures.find(|hold| hold.tablet == tablet.name && hold.cause.kind == Kind::ReplicaLost) {
+                return Err(TabletError::Refused(failure.cause));
             }
             match tablet.leader.read(request.clone()).await {
-                Err(TabletError::Indeterminate(_)) if Instant::now() < patience => {
-                    tokio::time::sleep(ASKED_AGAIN_AFTER).await;
+                Err(TabletError::Indeterminate(_)) if Instant::now() < deadline => {
+                    tokio::time::sleep(READ_RETRY_DELAY).await;
                 }
-                // The tablet may have passed over a write while this waited for it.
-                Ok(_) if self.shown.borrow().latest.is_none() => {
+                // The tablet may have skipped a write while this read was waiting for it.
+                Ok(_) if self.read_state.borrow().latest.is_none() => {
                     return Err(TabletError::Indeterminate(NotReady::Start.to_string().into()));
                 }
-                answer => return answer,
+                result => return result,
             }
         }
     }
 
-    /// A replica tablet of the map.
+    /// Returns the replica tablet at this index in the map.
     fn mapped(&self, tablet: usize) -> Result<Tablet, TabletError> {
-        let map = Arc::clone(&self.shown.borrow().map);
-        let tablets = self.tablets.of(&map).map_err(TabletError::Refused)?;
-        let none = || TabletError::Refused(format!("no replica tablet {tablet}").into());
-        tablets.into_iter().nth(tablet).ok_or_else(none)
+        let map = Arc::clone(&self.read_state.borrow().map);
+        let tablets = self.tablets.resolve(&map).map_err(TabletError::Refused)?;
+        let not_found = || TabletError::Refused(format!("no replica tablet {tablet}").into());
+        tablets.into_iter().nth(tablet).ok_or_else(not_found)
     }
 
-    /// The versions of one key at or below a read point, newest first, deletes included: as many as fit in a page, and
-    /// whether that is all of them.
-    ///
-    /// # Errors
-    /// See [`TabletError`].
+    /// Returns the versions of one key at or before a read point, newest first and including deletes: as many as fit in a page, and whether that is all of them.
     pub async fn history(
         &self,
         table: TableId,
         key: &Key,
         at: ReadPoint,
     ) -> Result<(Vec<VersionedRow>, bool), TabletError> {
-        let map = Arc::clone(&self.shown.borrow().map);
-        let holder = Router::new(TabletMap::clone(&map)).route(table, key);
-        let place = map.tablets.iter().position(|tablet| Some(tablet.id) == holder);
-        let place = place.ok_or_else(|| TabletError::Refused("the map names no replica tablets".into()))?;
+        let map = Arc::clone(&self.read_state.borrow().map);
+        let tablet_id = Router::new(TabletMap::clone(&map)).route(table, key);
+        let index = map.tablets.iter().position(|tablet| Some(tablet.id) == tablet_id);
+        let index = index.ok_or_else(|| TabletError::Refused("the map names no replica tablets".into()))?;
         let key = Some(key.clone());
         let request = ReadRequest { table, at, key, after: None, history: true, max_bytes: PAGE_BYTES };
-        let page = self.page(place, request).await?;
+        let page = self.page(index, request).await?;
         Ok((page.rows, page.more_after.is_none()))
     }
 
-    /// The rows of these keys at a moment at or after a read point, of a replica that keeps no versions.
-    ///
-    /// # Errors
-    /// See [`TabletError`].
-    pub async fn now(
+    /// Reads these keys from a snapshot taken at or after a read point. For a replica that stores no old versions.
+    pub async fn current_rows(
         &self,
         table: &TableSchema,
         keys: &[Key],
@@ -302,9 +275,9 @@ impl Reader {
     ) -> Result<Vec<VersionedRow>, TabletError> {
         let mut rows = Vec::new();
         for tablet in 0..self.tablet_count() {
-            let mut moment = self.mapped(tablet)?.leader.freeze(table.clone(), at.position, Some(keys)).await?;
+            let mut snapshot = self.mapped(tablet)?.leader.snapshot(table.clone(), at.position, Some(keys)).await?;
             loop {
-                match moment.next().await? {
+                match snapshot.next().await? {
                     page if page.is_empty() => break,
                     page => rows.extend(page),
                 }
@@ -313,10 +286,10 @@ impl Reader {
         Ok(rows)
     }
 
-    /// All rows of a table at one read point, tablet by tablet, a page at a time.
+    /// Scans all rows of a table at one read point, tablet by tablet, a page at a time.
     #[must_use]
     pub fn scan(&self, table: TableId, at: ReadPoint, history: bool) -> TableScan {
-        TableScan { reader: self.clone(), table, at, history, tablet: 0, after: None, frozen: None }
+        TableScan { reader: self.clone(), table, at, history, tablet: 0, after: None, snapshot: None }
     }
 }
 
@@ -327,20 +300,20 @@ pub struct TableScan {
     history: bool,
     tablet: usize,
     after: Option<Key>,
-    /// The moment of the tablet in work, where it keeps no versions.
-    frozen: Option<Box<dyn TabletSnapshot>>,
+    /// The snapshot of the current tablet, if that tablet stores no old versions.
+    snapshot: Option<Box<dyn TabletSnapshot>>,
 }
 
 impl TableScan {
-    /// The next rows, in key order within each tablet; `None` once all of them were given.
+    /// Returns the next rows, in key order within each tablet, or `None` at the end.
     ///
     /// # Errors
-    /// See [`TabletError`]. What was given before is then a part of the rows only.
+    /// After an error, the rows returned so far are incomplete.
     pub async fn next(&mut self) -> Result<Option<Vec<VersionedRow>>, TabletError> {
         while self.tablet < self.reader.tablet_count() {
-            if let Some(rows) = self.next_frozen().await? {
+            if let Some(rows) = self.next_from_snapshot().await? {
                 if rows.is_empty() {
-                    (self.tablet, self.frozen) = (self.tablet + 1, None);
+                    (self.tablet, self.snapshot) = (self.tablet + 1, None);
                     continue;
                 }
                 return Ok(Some(rows));
@@ -365,21 +338,21 @@ impl TableScan {
         Ok(None)
     }
 
-    /// Rows of a tablet that keeps no versions; `None` for one that does.
-    async fn next_frozen(&mut self) -> Result<Option<Vec<VersionedRow>>, TabletError> {
+    /// Returns the next rows of a tablet that stores no old versions, or `None` for one that does.
+    async fn next_from_snapshot(&mut self) -> Result<Option<Vec<VersionedRow>>, TabletError> {
         let tablet = self.reader.mapped(self.tablet)?;
         if tablet.leader.keeps_versions() {
             return Ok(None);
         }
-        let frozen = match &mut self.frozen {
-            Some(frozen) => frozen,
+        let snapshot = match &mut self.snapshot {
+            Some(snapshot) => snapshot,
             None => {
                 let schemas = self.reader.schemas();
                 let unknown = || TabletError::Refused(format!("table {} is not known", self.table).into());
                 let schema = schemas.of(self.table).last().ok_or_else(unknown)?.clone();
-                self.frozen.insert(tablet.leader.freeze(schema, self.at.position, None).await?)
+                self.snapshot.insert(tablet.leader.snapshot(schema, self.at.position, None).await?)
             }
         };
-        frozen.next().await.map(Some)
+        snapshot.next().await.map(Some)
     }
 }

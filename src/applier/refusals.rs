@@ -1,44 +1,43 @@
-//! What people do about a write that a replica refuses: they see it, mend it and have it tried again, or give its
-//! transaction up.
+//! Operator actions for a write that the replica refuses: inspect it, retry it after fixing the cause, or skip its transaction.
 
 use super::inspector::Inspector;
 use super::leader::LeaderCommand;
-use super::tablets::{ApplyQueue, Hold};
-use crate::coordinator::{Coordinator, GivenUp, IncidentItem, Promise};
+use super::tablets::{ApplyQueue, ApplyFailure};
+use crate::coordinator::{Coordinator, SkipResult, IncidentItem, Promise};
 use crate::record::{HybridTime, TransactionId};
 use crate::tablet::SkipEffects;
 use std::sync::Arc;
 use std::time::Duration;
 use tracing::warn;
 
-/// A transaction that was given up.
+/// A transaction that an operator skipped.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Skipped {
     pub transaction: TransactionName,
-    /// Transactions decided after it that wrote rows that it wrote, as far as they have reached the replica.
+    /// Later transactions that wrote the same rows, as far as they have reached the replica.
     pub dependents: Vec<TransactionName>,
-    /// Of a CDC service's transaction: what the replica lacks, by source tablet.
+    /// For a CDC service's transaction: what the replica lacks, by source tablet.
     pub left_out: Vec<String>,
-    /// It had become visible in part, and has only been accepted as it is.
-    pub was_shown: bool,
+    /// The transaction was already partially visible, and skipping only accepted that state.
+    pub was_visible: bool,
 }
 
-/// What is tried again.
+/// What a retry request resumed.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Retried {
-    /// Replica tablets that did not take decisions.
+    /// Replica tablets that were not accepting decisions.
     pub tablets: Vec<String>,
-    /// Streams that had stopped, or waited for their next attempt.
+    /// Streams that had stopped or were waiting for their next attempt.
     pub streams: Vec<String>,
-    /// Copies that were cut off, each as `public.orders of shard-a`.
+    /// Interrupted copies, each in the form `public.orders of shard-a`.
     pub copies: Vec<String>,
 }
 
-/// A transaction by untorn's id and the source's.
+/// Identifies a transaction by untorn's ID and the source's.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TransactionName {
     pub transaction: TransactionId,
-    /// The source's id; empty where it is forgotten.
+    /// The source's ID; empty if the transaction was garbage-collected.
     pub source_id: String,
 }
 
@@ -51,34 +50,33 @@ fn transaction_name(coordinator: &Coordinator, transaction: TransactionId) -> Tr
 }
 
 impl Inspector {
-    /// Why replica tablets do not take decisions; none that do, and none where another process leads.
+    /// Returns the failure of each replica tablet that is not accepting decisions. Empty if another process leads.
     #[must_use]
-    pub fn holds(&self) -> Vec<Hold> {
+    pub fn apply_failures(&self) -> Vec<ApplyFailure> {
         self.local_leader
             .iter()
             .flat_map(|local_leader| &local_leader.queues)
-            .filter_map(|queue| queue.hold_now())
+            .filter_map(|queue| queue.failure())
             .collect()
     }
 
-    /// Has everything tried again at once that waits or stands: replica tablets that do not take decisions, and this process'
-    /// streams and copies. Answers their names.
+    /// Immediately retries everything that is waiting or stopped: replica tablets that do not accept decisions, and this process's streams and copies. Returns their names.
     pub async fn retry(&self) -> Retried {
         if let Some(view) = &self.local_leader {
-            // A log that takes nothing must not keep the rest from being tried.
+            // A stalled transaction log must not keep the rest from being retried.
             let resumed = view.leader.update(Coordinator::handle_retry);
             tokio::time::timeout(Duration::from_secs(2), resumed).await.ok();
         }
-        let held = self
+        let failing = self
             .local_leader
             .iter()
             .flat_map(|local_leader| &local_leader.queues)
-            .filter_map(|queue| Some((queue, queue.hold_now()?)));
-        let again = |(queue, hold): (&Arc<ApplyQueue>, Hold)| {
+            .filter_map(|queue| Some((queue, queue.failure()?)));
+        let retry_tablet = |(queue, failure): (&Arc<ApplyQueue>, ApplyFailure)| {
             queue.request_retry();
-            hold.tablet
+            failure.tablet
         };
-        let tablets = held.map(again).collect();
+        let tablets = failing.map(retry_tablet).collect();
         let waiting = self.streams.iter().filter(|context| context.request_retry());
         let streams = waiting.map(|context| context.name.clone()).collect();
         let copies = self.streams.iter().flat_map(|context| {
@@ -98,7 +96,7 @@ impl Inspector {
     /// Accepts that a table, or every table with `*`, differs from its source as status reports. Returns the tables.
     ///
     /// # Errors
-    /// Status reports nothing of that table that can be accepted.
+    /// Status reports no acceptable difference for that table.
     pub async fn accept_table(&self, table: &str) -> Result<Vec<String>, String> {
         let name = table.to_owned();
         let tables = self.update(move |coordinator, now| coordinator.handle_accept_table(now, &name)).await?;
@@ -109,44 +107,44 @@ impl Inspector {
         Ok(tables)
     }
 
-    /// Accepts the transactions that were shown in part, if this is the latest of them.
+    /// Accepts the partially visible transactions, if this is the latest of them.
     async fn accept_partial(&self, transaction: &str) -> Result<bool, String> {
         let name = transaction.to_owned();
         self.update(move |coordinator, now| coordinator.handle_accept_partial(now, &name)).await
     }
 
-    /// Gives up a CDC service's transaction, if one of this name holds a stream or safe time.
-    async fn give_up(&self, transaction: &str) -> Option<Skipped> {
+    /// Skips a CDC service's transaction, if one with this name is blocking a stream or safe time.
+    async fn skip_cdc_transaction(&self, transaction: &str) -> Option<Skipped> {
         let (leader, transaction) = (&self.local_leader.as_ref()?.leader, transaction.to_owned());
-        let GivenUp { id, source, left_out } =
-            leader.ask(|reply| LeaderCommand::GiveUp { transaction, reply }).await.ok()??;
+        let SkipResult { id, source, omitted: left_out } =
+            leader.request(|reply| LeaderCommand::Skip { transaction, reply }).await.ok()??;
         warn!(source_id = %source, left_out = left_out.join("; "), "an operator gave up a transaction: the replica lacks it");
         self.streams.iter().for_each(|context| _ = context.request_retry());
         let transaction = TransactionName { transaction: id.unwrap_or_default(), source_id: source.to_string() };
-        Some(Skipped { transaction, dependents: Vec::new(), left_out, was_shown: false })
+        Some(Skipped { transaction, dependents: Vec::new(), left_out, was_visible: false })
     }
 
-    /// Gives up the transaction that a replica tablet refuses, or that a CDC service does not set right.
+    /// Skips a transaction that a replica tablet refuses, or that a CDC service does not correct.
     ///
     /// # Errors
-    /// No tablet refuses it, for people.
+    /// A human-readable message if no tablet refuses the transaction.
     pub async fn skip(&self, transaction: &str) -> Result<Skipped, String> {
-        if let Some(skipped) = self.give_up(transaction).await {
+        if let Some(skipped) = self.skip_cdc_transaction(transaction).await {
             return Ok(skipped);
         }
         if self.accept_partial(transaction).await? {
             let transaction =
                 TransactionName { transaction: TransactionId::default(), source_id: transaction.to_owned() };
-            return Ok(Skipped { transaction, dependents: Vec::new(), left_out: Vec::new(), was_shown: true });
+            return Ok(Skipped { transaction, dependents: Vec::new(), left_out: Vec::new(), was_visible: true });
         }
         let name = transaction.to_owned();
-        let fitting = move |coordinator: &Coordinator, _: HybridTime| {
+        let matching = move |coordinator: &Coordinator, _: HybridTime| {
             coordinator.explain(&name).iter().map(|found| found.id).collect::<Vec<_>>()
         };
-        let fitting = self.query(fitting).await.map_err(|error| error.to_string())?;
+        let matching = self.query(matching).await.map_err(|error| error.to_string())?;
         for queue in self.local_leader.iter().flat_map(|local_leader| &local_leader.queues) {
-            let Some(Hold { tablet, refused: Some(write), .. }) = queue.hold_now() else { continue };
-            if !fitting.contains(&write.transaction) {
+            let Some(ApplyFailure { tablet, refused: Some(write), .. }) = queue.failure() else { continue };
+            if !matching.contains(&write.transaction) {
                 continue;
             }
             let reader = self.reader();
@@ -160,7 +158,7 @@ impl Inspector {
                 transaction: transaction_name(coordinator, write.transaction),
                 dependents: dependents.iter().map(|&dependent| transaction_name(coordinator, dependent)).collect(),
                 left_out: Vec::new(),
-                was_shown: false,
+                was_visible: false,
             };
             let skipped = self.query(names).await.map_err(|error| error.to_string())?;
             warn!(
@@ -170,7 +168,7 @@ impl Inspector {
             queue.request_retry();
             return Ok(skipped);
         }
-        let refused: Vec<_> = self.holds().into_iter().filter_map(|hold| hold.refused).collect();
+        let refused: Vec<_> = self.apply_failures().into_iter().filter_map(|failure| failure.refused).collect();
         let hint = match refused.first() {
             Some(write) => format!("refused is {}", write.transaction),
             None => "no transaction is refused".to_owned(),

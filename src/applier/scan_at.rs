@@ -1,16 +1,16 @@
-//! The read point that somebody asks for.
+//! The read point that a client requests.
 
 use crate::postgres::timestamp;
 use crate::record::HybridTime;
 use std::str::FromStr;
 
-/// Which read point a scan asks for.
+/// The read point that a scan requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum ScanAt {
-    /// A prefix of the source's history, complete.
+    /// A complete prefix of the source's history.
     #[default]
     Safe,
-    /// Everything decided by now.
+    /// Everything decided so far.
     Latest,
     Time(HybridTime),
 }
@@ -24,9 +24,9 @@ impl FromStr for ScanAt {
             "latest" => Ok(Self::Latest),
             time => {
                 let hybrid = time.parse().ok();
-                // A commit within the microsecond that was written belongs to it.
-                let written = || Some(HybridTime::from_micros(timestamp::from_text(time)? + 1).previous());
-                hybrid.or_else(written).map(Self::Time).ok_or_else(|| {
+                // A timestamp includes all commits within its microsecond.
+                let from_timestamp = || Some(HybridTime::from_micros(timestamp::from_text(time)? + 1).previous());
+                hybrid.or_else(from_timestamp).map(Self::Time).ok_or_else(|| {
                     "write safe, latest, a time such as '2026-12-23 08:40:11+01', or a hybrid time (a number)"
                         .to_owned()
                 })
@@ -36,7 +36,7 @@ impl FromStr for ScanAt {
 }
 
 impl ScanAt {
-    /// Safe time itself, where that lies within the microsecond that was written: people copy it from `untorn status`.
+    /// Returns safe time itself if it falls within the requested microsecond, because users copy it from `untorn status`.
     #[must_use]
     pub fn or_safe(self, safe: Option<HybridTime>) -> Self {
         match (self, safe) {

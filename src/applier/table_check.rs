@@ -1,8 +1,6 @@
-//! Proves that the replica has every published table as its source defines it now, also while nothing is written.
+//! Verifies that the replica has every published table as its source currently defines it, even while nothing is written.
 //!
-//! Each copier reads its publication every two seconds, and the leader asks for the copies that follow from that. This task
-//! then compares the definitions with the replica's, and looks at what has become of the tables that left. A table that it
-//! has no verdict on does not count as replicated. While neither catalog changes, it compares nothing.
+//! Each copier reads its publication every two seconds, and the leader requests any copies that are needed. This task then compares the definitions with the replica's, and checks what happened to the tables that left the publication. A table without a result does not count as replicated. Nothing is compared while neither catalog changes.
 
 use super::host::Clock;
 use super::inspector::LeaderView;
@@ -15,25 +13,25 @@ use crate::problem::{Kind, Problem, Server, command};
 use crate::record::{HybridTime, LogPosition, SourceTabletId, TableSchema};
 use crate::source::SourceError;
 use crate::source::tables::Absence;
-use crate::tablet::schema::{ExpectedTable, ReplicaSchema, Verdict};
+use crate::tablet::schema::{ExpectedTable, ReplicaSchema, SchemaComparison};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use tokio::sync::watch;
 use tracing::warn;
 
-/// What was found for one stream's part of a table.
+/// The result for one stream's part of a table.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum TableCheck {
     Same,
-    /// The replica's table is defined otherwise.
+    /// The replica's table has a different definition.
     Different(Problem),
-    /// It has left the publication, or lacks changes: see [`TableEvent`].
+    /// The table has left the publication or lacks changes: see [`TableEvent`].
     Incident(Problem),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StreamCheck {
-    /// The verdicts hold for the source's catalog as it was at this time, or later.
+    /// The results are valid for the source's catalog as of this time or later.
     pub as_of: HybridTime,
     pub tables: Arc<BTreeMap<String, TableCheck>>,
 }
@@ -48,30 +46,30 @@ pub struct TableChecks {
 
 /// A stream's tables as its source defines them.
 #[derive(Clone)]
-struct Defined {
+struct SourceDefinitions {
     context: Arc<StreamContext>,
     stream: SourceTabletId,
     as_of: HybridTime,
-    /// When the leader heard of that reading.
-    heard_at: HybridTime,
+    /// When the leader received that reading of the publication.
+    received_at: HybridTime,
     tables: Arc<[TableDefinition]>,
 }
 
-/// What the log says about the tables, as far as a verdict depends on it.
+/// The part of the transaction log's state that the results depend on.
 #[derive(Clone, PartialEq, Default)]
-struct Logged {
-    /// How many copies are shown, and the entry that showed the last.
-    shown: (usize, LogPosition),
+struct LoggedTables {
+    /// The number of visible copies, and the position of the entry that made the last one visible.
+    visible: (usize, LogPosition),
     incidents: Vec<(SourceTabletId, String, TableIncident)>,
 }
 
-impl Logged {
+impl LoggedTables {
     fn of(coordinator: &Coordinator, _: HybridTime) -> Self {
         let state = coordinator.state();
-        let shown = copies(coordinator).filter(|(_, copy)| copy.is_over());
+        let visible = copies(coordinator).filter(|(_, copy)| copy.is_complete());
         let open = state.incidents.tables.iter().filter(|(_, incident)| incident.is_open);
         Self {
-            shown: shown.fold(Default::default(), |(count, last), (_, copy)| (count + 1, copy.shown_at.max(last))),
+            visible: visible.fold(Default::default(), |(count, last), (_, copy)| (count + 1, copy.visible_at.max(last))),
             incidents: open.map(|((stream, table), incident)| (*stream, table.clone(), incident.clone())).collect(),
         }
     }
@@ -92,10 +90,10 @@ pub(super) struct TableChecker {
     streams: Vec<Arc<StreamContext>>,
     clock: Clock,
     checks: watch::Sender<TableChecks>,
-    defined: BTreeMap<String, Defined>,
-    logged: Logged,
-    /// The last comparison had a verdict on every table.
-    is_settled: bool,
+    definitions: BTreeMap<String, SourceDefinitions>,
+    logged: LoggedTables,
+    /// Whether the last comparison produced a result for every table.
+    is_complete: bool,
 }
 
 impl TableChecker {
@@ -105,14 +103,14 @@ impl TableChecker {
         clock: Clock,
         checks: watch::Sender<TableChecks>,
     ) -> Self {
-        Self { view, streams, clock, checks, defined: BTreeMap::new(), logged: Logged::default(), is_settled: false }
+        Self { view, streams, clock, checks, definitions: BTreeMap::new(), logged: LoggedTables::default(), is_complete: false }
     }
 
     pub(super) async fn run(mut self) {
         loop {
             tokio::time::sleep(TABLE_CHECK_TICK).await;
             if let Err(problem) = self.check().await {
-                self.is_settled = false;
+                self.is_complete = false;
                 self.checks.send_modify(|checks| checks.error = Some(problem));
                 tokio::time::sleep(4 * TABLE_CHECK_TICK).await;
             }
@@ -131,39 +129,39 @@ impl TableChecker {
     }
 
     async fn check(&mut self) -> Result<(), Problem> {
-        let before = self.defined.clone();
-        self.take_definitions().await?;
-        let differs = |same: fn(&Defined, &Defined) -> bool| {
-            self.defined.iter().any(|(name, now)| before.get(name).is_none_or(|before| !same(before, now)))
+        let before = self.definitions.clone();
+        self.refresh_definitions().await?;
+        let differs = |same: fn(&SourceDefinitions, &SourceDefinitions) -> bool| {
+            self.definitions.iter().any(|(name, now)| before.get(name).is_none_or(|before| !same(before, now)))
         };
         let lacks_definition = self.streams.iter().any(|context| awaits_type_definition(&context.progress().state));
         let is_due = lacks_definition || differs(|before, now| before.as_of == now.as_of);
         let is_redefined = lacks_definition || differs(|before, now| Arc::ptr_eq(&before.tables, &now.tables));
-        if !is_due && self.is_settled {
+        if !is_due && self.is_complete {
             return Ok(());
         }
-        let logged = self.query(Logged::of).await?;
-        let has_moved = logged != self.logged;
-        // A copy that the replica does not show yet is looked at again as soon as it does.
-        if !(is_due || has_moved && self.view.reader.shows(logged.shown.1)) {
+        let logged = self.query(LoggedTables::of).await?;
+        let log_changed = logged != self.logged;
+        // A copy that is not visible on the replica yet is checked again as soon as it is.
+        if !(is_due || log_changed && self.view.reader.is_visible(logged.visible.1)) {
             return Ok(());
         }
         let is_altered = match self.replica() {
             Some(replica) => replica.refresh().await?,
             None => false,
         };
-        if is_redefined || has_moved || is_altered || !self.is_settled || !logged.incidents.is_empty() {
-            let is_visible = self.view.reader.shows(logged.shown.1);
-            let mut found = self.compare().await?;
-            self.is_settled = self.defined.iter().all(|(name, defined)| found[name].len() == defined.tables.len());
-            self.follow_incidents(&logged, &mut found).await?;
-            self.log_news(&found);
+        if is_redefined || log_changed || is_altered || !self.is_complete || !logged.incidents.is_empty() {
+            let is_visible = self.view.reader.is_visible(logged.visible.1);
+            let mut results = self.compare().await?;
+            self.is_complete = self.definitions.iter().all(|(name, definitions)| results[name].len() == definitions.tables.len());
+            self.review_incidents(&logged, &mut results).await?;
+            self.log_new_problems(&results);
             self.checks.send_modify(|checks| {
                 let check = |(name, tables): (String, _)| {
-                    let as_of = self.defined[&name].as_of;
+                    let as_of = self.definitions[&name].as_of;
                     (name, StreamCheck { as_of, tables: Arc::new(tables) })
                 };
-                checks.streams = found.into_iter().map(check).collect();
+                checks.streams = results.into_iter().map(check).collect();
             });
             if is_visible {
                 self.logged = logged;
@@ -171,19 +169,19 @@ impl TableChecker {
         }
         self.checks.send_modify(|checks| {
             checks.error = None;
-            checks.streams.iter_mut().for_each(|(name, check)| check.as_of = self.defined[name].as_of);
+            checks.streams.iter_mut().for_each(|(name, check)| check.as_of = self.definitions[name].as_of);
         });
         Ok(())
     }
 
-    /// Takes the definitions of the streams whose publications the leader has heard of again.
-    async fn take_definitions(&mut self) -> Result<(), Problem> {
-        let heard = self.view.pullers.borrow().published.clone();
-        let is_news = |(stream, at): (&SourceTabletId, &HybridTime)| {
-            self.defined.values().all(|known| known.stream != *stream || known.heard_at < *at)
+    /// Updates the definitions of the streams whose publications the leader has received again.
+    async fn refresh_definitions(&mut self) -> Result<(), Problem> {
+        let published = self.view.pullers.borrow().published.clone();
+        let is_newer = |(stream, at): (&SourceTabletId, &HybridTime)| {
+            self.definitions.values().all(|known| known.stream != *stream || known.received_at < *at)
         };
-        let streams: Vec<_> = heard.iter().filter(|heard| is_news(*heard)).map(|(stream, at)| (*stream, *at)).collect();
-        for (stream, heard_at) in streams {
+        let streams: Vec<_> = published.iter().filter(|heard| is_newer(*heard)).map(|(stream, at)| (*stream, *at)).collect();
+        for (stream, received_at) in streams {
             let name = self.query(move |coordinator, _| {
                 Some(coordinator.state().stream(stream).filter(|s| !s.left)?.name.clone())
             });
@@ -193,16 +191,16 @@ impl TableChecker {
             };
             let Some(source) = context.source.tables() else { continue };
             let (as_of, tables) = match context.progress().publication_read_at.filter(|_| !context.is_elsewhere()) {
-                // The copier notes the time once the leader has answered.
-                Some(at) if self.defined.get(&context.name).is_some_and(|known| known.as_of == at) => continue,
+                // The copier records the time once the leader has responded.
+                Some(at) if self.definitions.get(&context.name).is_some_and(|known| known.as_of == at) => continue,
                 Some(at) => (at, source.last_definitions()),
                 None if context.opened().is_some() => continue,
-                // Another process pulls it.
-                None => (heard_at.min(self.clock.now()), source.definitions().await.ok()),
+                // Another process pulls the stream.
+                None => (received_at.min(self.clock.now()), source.definitions().await.ok()),
             };
-            let defined =
-                tables.map(|tables| Defined { context: Arc::clone(context), stream, as_of, heard_at, tables });
-            self.defined.extend(defined.map(|defined| (context.name.clone(), defined)));
+            let definitions =
+                tables.map(|tables| SourceDefinitions { context: Arc::clone(context), stream, as_of, received_at, tables });
+            self.definitions.extend(definitions.map(|defined| (context.name.clone(), defined)));
         }
         Ok(())
     }
@@ -211,68 +209,68 @@ impl TableChecker {
     async fn compare(&mut self) -> Result<BTreeMap<String, BTreeMap<String, TableCheck>>, Problem> {
         let mut is_current = true;
         if self.replica().is_some() {
-            // After the replica's catalog: a column that was widened there is compared with what the source has by now.
-            for defined in self.defined.values_mut() {
-                let Some(source) = defined.context.source.tables() else { continue };
+            // Read the source after the replica's catalog, so that a column that was widened on the replica is compared with the source's current definition.
+            for definitions in self.definitions.values_mut() {
+                let Some(source) = definitions.context.source.tables() else { continue };
                 match tokio::time::timeout(4 * TABLE_CHECK_TICK, source.definitions()).await {
-                    Ok(Ok(tables)) => defined.tables = tables,
+                    Ok(Ok(tables)) => definitions.tables = tables,
                     _ => is_current = false,
                 }
             }
         }
-        let shown = |coordinator: &Coordinator, _| {
-            let shown = copies(coordinator).filter(|(_, copy)| copy.is_over());
-            shown.map(|(stream, copy)| ((stream, copy.table.clone()), copy.shown_at)).collect::<HashMap<_, _>>()
+        let visible = |coordinator: &Coordinator, _| {
+            let visible = copies(coordinator).filter(|(_, copy)| copy.is_complete());
+            visible.map(|(stream, copy)| ((stream, copy.table.clone()), copy.visible_at)).collect::<HashMap<_, _>>()
         };
-        let (shown, schemas) = (self.query(shown).await?, self.view.reader.schemas());
+        let (visible, schemas) = (self.query(visible).await?, self.view.reader.schemas());
         let schemas: HashMap<&str, &TableSchema> = schemas.iter().map(|schema| (&*schema.name, schema)).collect();
         let (mut expected, mut streams) = (Vec::new(), Vec::new());
-        for (name, defined) in &self.defined {
-            for definition in defined.tables.iter() {
+        for (name, definitions) in &self.definitions {
+            for definition in definitions.tables.iter() {
                 let Some(schema) = schemas.get(&*definition.name) else { continue };
-                let shown_at = shown.get(&(defined.stream, definition.name.clone()));
+                let visible_at = visible.get(&(definitions.stream, definition.name.clone()));
                 expected.push(ExpectedTable {
                     id: schema.table,
                     definition,
-                    is_copied: shown_at.is_some_and(|at| self.view.reader.shows(*at)),
+                    is_copied: visible_at.is_some_and(|at| self.view.reader.is_visible(*at)),
                 });
                 streams.push(name);
             }
         }
         self.update_columns(&expected, &schemas).await?;
-        let verdicts = match self.replica() {
+        let comparisons = match self.replica() {
             Some(replica) => replica.compare(&expected).await?,
-            None => vec![Verdict::Same; expected.len()],
+            None => vec![SchemaComparison::Same; expected.len()],
         };
-        let mut found: BTreeMap<_, BTreeMap<_, _>> =
-            self.defined.keys().map(|name| (name.clone(), BTreeMap::new())).collect();
+        let mut results: BTreeMap<_, BTreeMap<_, _>> =
+            self.definitions.keys().map(|name| (name.clone(), BTreeMap::new())).collect();
         let mut to_copy = BTreeMap::new();
-        for ((table, stream), verdict) in expected.iter().zip(streams).zip(verdicts) {
+        for ((table, stream), comparison) in expected.iter().zip(streams).zip(comparisons) {
             let name = table.definition.name.clone();
-            let check = match verdict {
-                Verdict::Same => unlogged(stream, table.definition).map_or(TableCheck::Same, TableCheck::Different),
-                Verdict::Different(problem) => TableCheck::Different(problem),
-                Verdict::Unknown => continue,
-                Verdict::NeedsCopy(cause) => {
+            let check = match comparison {
+                SchemaComparison::Same => unlogged(stream, table.definition).map_or(TableCheck::Same, TableCheck::Different),
+                SchemaComparison::Different(problem) => TableCheck::Different(problem),
+                SchemaComparison::Unknown => continue,
+                SchemaComparison::NeedsCopy(cause) => {
                     to_copy.insert(name, cause);
                     continue;
                 }
             };
-            found.entry(stream.clone()).or_default().insert(name, check);
+            results.entry(stream.clone()).or_default().insert(name, check);
         }
         for (table, cause) in &to_copy {
             warn!(table, "{cause}: the table is copied again");
-            let asked =
-                self.view.leader.ask(|reply| LeaderCommand::Recopy { stream: None, table: Some(table.clone()), reply });
-            asked.await.map_err(|error| error.to_string())?.ok();
+            let request =
+                self.view.leader.request(|reply| LeaderCommand::Recopy { stream: None, table: Some(table.clone()), reply });
+            request.await.map_err(|error| error.to_string())?.ok();
         }
         if let Some(replica) = self.replica().filter(|_| is_current || !to_copy.is_empty()) {
-            replica.remember_layouts().await?;
+            replica.save_layouts().await?;
         }
-        Ok(found)
+        Ok(results)
     }
 
-    /// Gives readers the columns that the sources have by now.
+    /// Updates the columns that readers see to the sources' current ones.
     async fn update_columns(
         &self,
         expected: &[ExpectedTable<'_>],
@@ -283,7 +281,7 @@ impl TableChecker {
                 .get(&*table.definition.name)
                 .is_none_or(|schema| table.definition.logged_columns().eq(&schema.columns))
         };
-        // A copy brings its own columns, and sources that differ have had their say.
+        // Skip tables that are being copied, since a copy carries its own columns, and tables for which some source still has the current columns.
         let unchanged: BTreeSet<_> =
             expected.iter().filter(|table| !table.is_copied || is_current(table)).map(|table| table.id).collect();
         let mut changed: BTreeMap<_, _> = expected.iter().map(|table| (table.id, table.definition)).collect();
@@ -300,12 +298,12 @@ impl TableChecker {
     }
 
     /// Adds the problems of the open incidents, and closes those that need no attention.
-    async fn follow_incidents(
+    async fn review_incidents(
         &self,
-        logged: &Logged,
-        found: &mut BTreeMap<String, BTreeMap<String, TableCheck>>,
+        logged: &LoggedTables,
+        results: &mut BTreeMap<String, BTreeMap<String, TableCheck>>,
     ) -> Result<(), Problem> {
-        for (name, Defined { context, stream, .. }) in &self.defined {
+        for (name, SourceDefinitions { context, stream, .. }) in &self.definitions {
             let Some(source) = context.source.tables() else { continue };
             let open = || logged.incidents.iter().filter(|(of, ..)| of == stream);
             let left: Vec<_> = open()
@@ -316,11 +314,11 @@ impl TableChecker {
             let mut absences = absences.map_err(SourceError::into_problem)?;
             for (_, table, incident) in open() {
                 let problem = match (&incident.event, absences.remove(table)) {
-                    (TableEvent::Restricted, _) => Some(source.restricted()),
+                    (TableEvent::Restricted, _) => Some(source.restricted_problem()),
                     (TableEvent::Skipped(transaction), _) => Some(lacks_skipped(table, transaction)),
                     (TableEvent::Left, Some(Absence::Unpublished(problem))) => Some(problem),
-                    // Its last changes may still be on their way to the replica.
-                    (TableEvent::Left, _) if !self.view.reader.shows(incident.position) => continue,
+                    // The table's last changes may still be in flight to the replica.
+                    (TableEvent::Left, _) if !self.view.reader.is_visible(incident.position) => continue,
                     (TableEvent::Left, Some(Absence::Dropped)) => self.dropped(name, table, incident.position).await?,
                     (TableEvent::Left, _) => None,
                 };
@@ -329,19 +327,19 @@ impl TableChecker {
                     self.view.leader.update(|coordinator, now| coordinator.handle_incident(now, closed)).await.ok();
                     continue;
                 };
-                found.entry(name.clone()).or_default().insert(table.clone(), TableCheck::Incident(problem));
+                results.entry(name.clone()).or_default().insert(table.clone(), TableCheck::Incident(problem));
             }
         }
         Ok(())
     }
 
-    /// The problem of a table that is gone at one source. Only a PostgreSQL replica keeps its rows.
+    /// Returns the problem for a table that was dropped at one source. Only a PostgreSQL replica keeps its rows.
     async fn dropped(&self, stream: &str, table: &str, at: LogPosition) -> Result<Option<Problem>, Problem> {
         let Some(replica) = self.replica() else { return Ok(None) };
         let name = table.to_owned();
         let others = self.query(move |coordinator, _| {
             let parts = copies(coordinator).filter(|(_, copy)| copy.table == name);
-            parts.map(|(_, copy)| !copy.is_over() || copy.shown_at > at).collect::<Vec<_>>()
+            parts.map(|(_, copy)| !copy.is_complete() || copy.visible_at > at).collect::<Vec<_>>()
         });
         let are_replaced = others.await?;
         if are_replaced.is_empty() {
@@ -356,10 +354,10 @@ impl TableChecker {
     }
 
     /// Logs each problem once.
-    fn log_news(&self, found: &BTreeMap<String, BTreeMap<String, TableCheck>>) {
+    fn log_new_problems(&self, results: &BTreeMap<String, BTreeMap<String, TableCheck>>) {
         let (known, mut logged) = (self.checks.borrow(), std::collections::HashSet::new());
         for (stream, (table, check)) in
-            found.iter().flat_map(|(stream, tables)| tables.iter().map(move |table| (stream, table)))
+            results.iter().flat_map(|(stream, tables)| tables.iter().map(move |table| (stream, table)))
         {
             if let TableCheck::Different(problem) | TableCheck::Incident(problem) = check
                 && known.streams.get(stream).and_then(|known| known.tables.get(table)) != Some(check)
@@ -378,7 +376,7 @@ fn unlogged(stream: &str, table: &TableDefinition) -> Option<Problem> {
         table.name
     );
     let sql: Vec<_> = table.unlogged.iter().map(|partition| format!("ALTER TABLE {partition} SET LOGGED;")).collect();
-    Some(Server::named(stream).problem(Kind::TableUnpublished, message).of_table(&table.name).with_sql(sql.join("\n")))
+    Some(Server::named(stream).problem(Kind::TableUnpublished, message).with_table(&table.name).with_sql(sql.join("\n")))
 }
 
 fn lacks_skipped(table: &str, transaction: &str) -> Problem {

@@ -1,13 +1,13 @@
-//! A CDC service that only replays, read three times in one run: thrown away, checked as untorn's streams check it, and applied.
+//! Reads a replaying CDC service three times in one run: discarding the records, validating them as untorn's streams do, and applying them.
 
 use super::CdcArgs;
-use super::backlog::{Backlog, BacklogHistory, TABLETS_EACH};
-use super::embedded::{replicated, served};
+use super::backlog::{Backlog, BacklogSpec, TABLETS_PER_TRANSACTION};
+use super::embedded::{replicate, with_server};
 use super::process::cpu_seconds;
-use super::server::Folder;
+use super::server::ScratchDir;
 use crate::access::Address;
 use crate::admin::Format;
-use crate::coordinator::Spoken;
+use crate::coordinator::RelationInfo;
 use crate::demo::Plan;
 use crate::demo::pipeline::Pipeline;
 use crate::demo::replica::Replica;
@@ -25,29 +25,29 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-/// For how long a replica is watched whose source answers empty pages.
+/// How long CPU use is measured while the source returns only empty pages.
 const IDLE: Duration = Duration::from_secs(3);
 
 #[derive(Serialize)]
-struct CdcFigures {
+struct CdcResult {
     streams: u16,
     records: u64,
-    /// By a client that decodes the answers and drops them.
+    /// The rate of a client that decodes the responses and drops them.
     discarded_per_second: f64,
-    /// By untorn's streams: decoded, checked, and made into batches.
+    /// The rate of untorn's streams, which decode, validate and batch the records.
     read_per_second: f64,
     read_times_discarded: f64,
-    /// Durable and visible in embedded tablets.
+    /// The rate at which records become durable and visible in embedded tablets.
     applied_per_second: f64,
     applied_times_discarded: f64,
-    /// The part of one core that replica and service take while every poll is answered at once, with nothing.
+    /// The fraction of a core that the replica and the service use while every poll immediately returns an empty page.
     idle_cores: f64,
 }
 
-/// Measures every point. `spawn` runs a tablet store's worker on a thread of its own.
+/// Runs every measurement. `spawn` runs a tablet store's worker on a dedicated thread.
 ///
 /// # Errors
-/// A folder, the output, or the replica failed.
+/// Fails if the working directory, the output or the replica fails.
 pub async fn cdc(
     args: &CdcArgs,
     out: &mut (impl Write + Send),
@@ -58,14 +58,14 @@ pub async fn cdc(
     }
     for &streams in &args.streams {
         let name = format!("untorn-cdc-{}", std::process::id());
-        let folder = Folder(args.output.dir.clone().unwrap_or_else(std::env::temp_dir).join(name));
-        let history =
-            BacklogHistory { tablets: streams.into(), waiting: 0, transactions: args.transactions, rows: TABLETS_EACH };
-        let (records, discarded) = served(Backlog::new(history), &folder.0, discard).await?;
-        let (_, read) = served(Backlog::new(history), &folder.0, read).await?;
-        let applied = replicated(history, &folder.0.join("applied"), &spawn).await?;
-        let idles = async |universe, plan| idle(universe, plan, &spawn).await;
-        let measured = CdcFigures {
+        let dir = ScratchDir(args.output.dir.clone().unwrap_or_else(std::env::temp_dir).join(name));
+        let spec =
+            BacklogSpec { tablets: streams.into(), waiting: 0, transactions: args.transactions, rows: TABLETS_PER_TRANSACTION };
+        let (records, discarded) = with_server(Backlog::new(spec), &dir.0, discard).await?;
+        let (_, read) = with_server(Backlog::new(spec), &dir.0, read).await?;
+        let applied = replicate(spec, &dir.0.join("applied"), &spawn).await?;
+        let measure_idle = async |backlog, plan| idle(backlog, plan, &spawn).await;
+        let measured = CdcResult {
             streams,
             records,
             discarded_per_second: records as f64 / discarded,
@@ -73,7 +73,7 @@ pub async fn cdc(
             read_times_discarded: discarded / read,
             applied_per_second: records as f64 / applied,
             applied_times_discarded: discarded / applied,
-            idle_cores: served(Backlog::new(history), &folder.0.join("idle"), idles).await?,
+            idle_cores: with_server(Backlog::new(spec), &dir.0.join("idle"), measure_idle).await?,
         };
         match args.output.format {
             Format::Json => writeln!(out, "{}", serde_json::to_string(&measured)?)?,
@@ -93,19 +93,19 @@ pub async fn cdc(
     Ok(())
 }
 
-/// Records that the readers took together, and seconds. Each reads until a page is empty.
+/// Runs the readers, each until it gets an empty page. Returns the total number of records read and the elapsed seconds.
 async fn timed(
-    universe: &Backlog,
+    backlog: &Backlog,
     readers: impl IntoIterator<Item = impl Future<Output = io::Result<u64>> + Send + 'static>,
 ) -> io::Result<(u64, f64)> {
-    universe.open();
-    universe.hurry();
-    let begun = Instant::now();
+    backlog.open();
+    backlog.disable_long_polls();
+    let started_at = Instant::now();
     let records = readers.into_iter().collect::<JoinSet<_>>().join_all().await.into_iter().sum::<io::Result<u64>>()?;
-    Ok((records, begun.elapsed().as_secs_f64()))
+    Ok((records, started_at.elapsed().as_secs_f64()))
 }
 
-async fn discard(universe: Arc<Backlog>, plan: Plan) -> io::Result<(u64, f64)> {
+async fn discard(backlog: Arc<Backlog>, plan: Plan) -> io::Result<(u64, f64)> {
     let readers = plan.source_tablets.into_iter().map(|tablet| async move {
         let channel = Address::from(&plan.source.to_string()).channel().map_err(io::Error::other)?;
         let mut client = CdcServiceClient::new(channel).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
@@ -119,15 +119,15 @@ async fn discard(universe: Arc<Backlog>, plan: Plan) -> io::Result<(u64, f64)> {
             (records, request.after) = (records + page.records.len() as u64, page.upto);
         }
     });
-    timed(&universe, readers).await
+    timed(&backlog, readers).await
 }
 
-async fn read(universe: Arc<Backlog>, plan: Plan) -> io::Result<(u64, f64)> {
+async fn read(backlog: Arc<Backlog>, plan: Plan) -> io::Result<(u64, f64)> {
     let readers = plan.sources().map_err(io::Error::other)?.into_iter().map(|source| {
         let resume = Resume { identity: "bench".to_owned(), streams: plan.source_tablets.clone(), ..Resume::default() };
         async move {
-            let (mut stream, keeper) = source.open(resume, Arc::new(OneTable)).await.map_err(io::Error::other)?;
-            let (_keeper, mut records) = (JoinSet::from_iter([keeper]), 0);
+            let (mut stream, background) = source.open(resume, Arc::new(OneTable)).await.map_err(io::Error::other)?;
+            let (_background, mut records) = (JoinSet::from_iter([background]), 0);
             while let StreamEvent::Batch(batch) = stream.next().await.map_err(io::Error::other)?
                 && !batch.records.is_empty()
             {
@@ -136,11 +136,11 @@ async fn read(universe: Arc<Backlog>, plan: Plan) -> io::Result<(u64, f64)> {
             Ok(records)
         }
     });
-    timed(&universe, readers).await
+    timed(&backlog, readers).await
 }
 
-async fn idle(universe: Arc<Backlog>, plan: Plan, spawn: impl Fn(Worker) -> io::Result<()>) -> io::Result<f64> {
-    universe.hurry();
+async fn idle(backlog: Arc<Backlog>, plan: Plan, spawn: impl Fn(Worker) -> io::Result<()>) -> io::Result<f64> {
+    backlog.disable_long_polls();
     let replica = Pipeline::start(plan, spawn).await.map_err(io::Error::other)?;
     sleep(IDLE / 3).await;
     let before = cpu_seconds(std::process::id());
@@ -150,12 +150,12 @@ async fn idle(universe: Arc<Backlog>, plan: Plan, spawn: impl Fn(Worker) -> io::
     Ok(cores)
 }
 
-/// The catalog of a universe that has one table.
+/// The catalog of a source with a single table.
 struct OneTable;
 
 #[async_trait]
 impl Catalog for OneTable {
-    async fn table(&self, name: &str, columns: Vec<Column>, _: Option<Spoken>) -> Result<TableSchema, SourceError> {
+    async fn table(&self, name: &str, columns: Vec<Column>, _: Option<RelationInfo>) -> Result<TableSchema, SourceError> {
         Ok(TableSchema { table: TableId(0), name: name.to_owned(), version: 1, columns })
     }
 }

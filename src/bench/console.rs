@@ -1,10 +1,9 @@
-//! The console beside PostgreSQL: the same queries over the same rows, what a query that never ends costs replication, and what an
-//! idle session takes.
+//! Compares the console with PostgreSQL on the same queries and rows. Also measures how much an endless query slows replication, and the memory use of an idle session.
 
 use super::CommonArgs;
 use super::daemon::{Daemon, write};
 use super::process::memory_bytes;
-use super::server::{BenchServer, BenchSession, Folder, PUBLISHER};
+use super::server::{BenchServer, BenchSession, ScratchDir, PUBLISHER_SETTINGS};
 use super::wait::until;
 use crate::admin::Format;
 use crate::limits::SQL_UNPACED_MS;
@@ -17,16 +16,16 @@ use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 /// `untorn bench console`.
 #[derive(Args, Debug)]
 pub struct ConsoleArgs {
-    /// Rows of the table
+    /// Rows in the table
     #[arg(long, value_name = "N", default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(100..=100_000_000))]
     pub rows: u32,
-    /// Times that each is measured; of a query, the fastest counts
+    /// Repetitions of each measurement; for a query, the fastest one is reported
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..))]
     pub turns: u32,
-    /// Where initdb and postgres are
+    /// Directory that contains initdb and postgres
     #[arg(long, value_name = "DIR", default_value = "/usr/lib/postgresql/15/bin")]
     pub pg_bin: PathBuf,
-    /// Where it keeps and prints.
+    /// Working directory and output format.
     #[command(flatten)]
     pub output: CommonArgs,
 }
@@ -42,55 +41,55 @@ const AGGREGATES: [(&str, &str); 4] = [
 const ENDLESS: &str = "SELECT count(*) FROM generate_series(1, 9000000000000) n, accounts WHERE branch + n < 0";
 const IDLE_SESSIONS: u32 = 500;
 
-/// Two times in milliseconds: the one that is asked about, and its baseline.
-struct Point {
+/// Two durations in milliseconds: the measured one and its baseline.
+struct Comparison {
     name: &'static str,
     baseline: &'static str,
     times: [f64; 2],
 }
 
 /// # Errors
-/// The server or the daemon fails, or their answers differ.
+/// Fails if the server or the daemon fails, or if their query results differ.
 pub async fn console(args: &ConsoleArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
-    let below = args.output.dir.clone().unwrap_or_else(std::env::temp_dir);
-    let folder = Folder(below.join(format!("untorn-console-{}", std::process::id())));
-    let server = BenchServer::start(&args.pg_bin, &folder.0.join("source"), &PUBLISHER).await?;
+    let parent = args.output.dir.clone().unwrap_or_else(std::env::temp_dir);
+    let dir = ScratchDir(parent.join(format!("untorn-console-{}", std::process::id())));
+    let server = BenchServer::start(&args.pg_bin, &dir.0.join("source"), &PUBLISHER_SETTINGS).await?;
     let source = server.connect("postgres").await?;
     fill(&source, args.rows).await?;
     let port = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
-    write(NAME, &[server.url("postgres")], &format!("'embedded'\n[console]\nlisten = '127.0.0.1:{port}'"), &folder.0)?;
-    let (daemon, url) = (Daemon::start(NAME, &folder.0)?, format!("postgres://bench@127.0.0.1:{port}/bench"));
+    write(NAME, &[server.url("postgres")], &format!("'embedded'\n[console]\nlisten = '127.0.0.1:{port}'"), &dir.0)?;
+    let (daemon, url) = (Daemon::start(NAME, &dir.0)?, format!("postgres://bench@127.0.0.1:{port}/bench"));
     until(async || Ok(connect(&url).await.is_ok())).await?;
-    let both = [connect(&url).await?, connect(&server.url("postgres")).await?];
+    let clients = [connect(&url).await?, connect(&server.url("postgres")).await?];
     let last = format!("SELECT id FROM accounts WHERE id = {}", args.rows);
-    until(async || Ok(values(&both[0], &last).await.is_ok_and(|found| !found.is_empty()))).await?;
+    until(async || Ok(values(&clients[0], &last).await.is_ok_and(|found| !found.is_empty()))).await?;
 
     let session_bytes = idle_session_bytes(&daemon, &url).await?;
-    print(args, &point_reads(args, &both, "prepared point read, not cached", true).await?, out)?;
-    print(args, &aggregate(1, &both, "the first sum, of rows that are not cached", SUM).await?, out)?;
+    print(args, &point_reads(args, &clients, "prepared point read, not cached", true).await?, out)?;
+    print(args, &aggregate(1, &clients, "the first sum, of rows that are not cached", SUM).await?, out)?;
     for (name, query) in AGGREGATES {
-        print(args, &aggregate(args.turns, &both, name, query).await?, out)?;
+        print(args, &aggregate(args.turns, &clients, name, query).await?, out)?;
     }
     for (name, is_prepared) in [("prepared point read", true), ("point read", false)] {
-        print(args, &point_reads(args, &both, name, is_prepared).await?, out)?;
+        print(args, &point_reads(args, &clients, name, is_prepared).await?, out)?;
     }
     source.run("UPDATE accounts SET balance = balance + 1 WHERE id % 100 = 0; INSERT INTO rounds VALUES (-1)").await?;
-    round_is_seen(&both[0], -1).await?;
-    print(args, &aggregate(1, &both, "a sum after one row in a hundred has changed", SUM).await?, out)?;
-    print(args, &replication(args, &source, &both[0], &url).await?, out)?;
+    wait_for_round(&clients[0], -1).await?;
+    print(args, &aggregate(1, &clients, "a sum after one row in a hundred has changed", SUM).await?, out)?;
+    print(args, &replication(args, &source, &clients[0], &url).await?, out)?;
     match args.output.format {
         Format::Text => writeln!(out, "an idle session: {:.1} KiB", session_bytes as f64 / 1024.0),
         Format::Json => writeln!(out, "{}", serde_json::json!({"point": "idle session", "bytes": session_bytes})),
     }
 }
 
-fn print(args: &ConsoleArgs, point: &Point, out: &mut impl Write) -> io::Result<()> {
-    let Point { name, baseline, times: [own, other] } = *point;
-    let times = own / other;
+fn print(args: &ConsoleArgs, point: &Comparison, out: &mut impl Write) -> io::Result<()> {
+    let Comparison { name, baseline, times: [measured, baseline_ms] } = *point;
+    let ratio = measured / baseline_ms;
     match args.output.format {
-        Format::Text => writeln!(out, "{name}: {own:.3} ms, {baseline} {other:.3} ms, {times:.2} times"),
+        Format::Text => writeln!(out, "{name}: {measured:.3} ms, {baseline} {baseline_ms:.3} ms, {ratio:.2} times"),
         Format::Json => {
-            writeln!(out, "{}", serde_json::json!({"point": name, "ms": own, "baseline_ms": other, "times": times}))
+            writeln!(out, "{}", serde_json::json!({"point": name, "ms": measured, "baseline_ms": baseline_ms, "times": ratio}))
         }
     }
 }
@@ -125,50 +124,49 @@ fn milliseconds(since: Instant) -> f64 {
     since.elapsed().as_secs_f64() * 1e3
 }
 
-async fn aggregate(turns: u32, both: &[Client; 2], name: &'static str, query: &str) -> io::Result<Point> {
-    let (mut times, mut answers) = ([f64::MAX; 2], [Vec::new(), Vec::new()]);
+async fn aggregate(turns: u32, clients: &[Client; 2], name: &'static str, query: &str) -> io::Result<Comparison> {
+    let (mut times, mut results) = ([f64::MAX; 2], [Vec::new(), Vec::new()]);
     for side in (0..turns).flat_map(|_| [0, 1]) {
-        let begun = Instant::now();
-        answers[side] = values(&both[side], query).await?;
-        times[side] = times[side].min(milliseconds(begun));
+        let started_at = Instant::now();
+        results[side] = values(&clients[side], query).await?;
+        times[side] = times[side].min(milliseconds(started_at));
     }
-    if answers[0] != answers[1] {
-        return Err(io::Error::other(format!("{query}: the answers differ: {answers:?}")));
+    if results[0] != results[1] {
+        return Err(io::Error::other(format!("{query}: the answers differ: {results:?}")));
     }
-    Ok(Point { name, baseline: "PostgreSQL", times })
+    Ok(Comparison { name, baseline: "PostgreSQL", times })
 }
 
 async fn point_reads(
     args: &ConsoleArgs,
-    both: &[Client; 2],
+    clients: &[Client; 2],
     name: &'static str,
     is_prepared: bool,
-) -> io::Result<Point> {
+) -> io::Result<Comparison> {
     let (mut times, reads) = ([f64::MAX; 2], args.rows.min(10_000));
     for side in (0..args.turns).flat_map(|_| [0, 1]) {
         let query = "SELECT owner, balance FROM accounts WHERE id = ";
-        let prepared = both[side].prepare(&format!("{query}$1")).await.map_err(io::Error::other)?;
-        let begun = Instant::now();
+        let prepared = clients[side].prepare(&format!("{query}$1")).await.map_err(io::Error::other)?;
+        let started_at = Instant::now();
         for id in (0..reads).map(|read| i64::from(read) * 7_919 % i64::from(args.rows) + 1) {
             if is_prepared {
-                both[side].query_one(&prepared, &[&id]).await.map_err(io::Error::other)?;
+                clients[side].query_one(&prepared, &[&id]).await.map_err(io::Error::other)?;
             } else {
-                values(&both[side], &format!("{query}{id}")).await?;
+                values(&clients[side], &format!("{query}{id}")).await?;
             }
         }
-        times[side] = times[side].min(milliseconds(begun) / f64::from(reads));
+        times[side] = times[side].min(milliseconds(started_at) / f64::from(reads));
     }
-    Ok(Point { name, baseline: "PostgreSQL", times })
+    Ok(Comparison { name, baseline: "PostgreSQL", times })
 }
 
-async fn round_is_seen(watcher: &Client, round: i64) -> io::Result<()> {
-    let seen = format!("SELECT id FROM rounds WHERE id = {round}");
-    until(async || Ok(!values(watcher, &seen).await?.is_empty())).await
+async fn wait_for_round(watcher: &Client, round: i64) -> io::Result<()> {
+    let query = format!("SELECT id FROM rounds WHERE id = {round}");
+    until(async || Ok(!values(watcher, &query).await?.is_empty())).await
 }
 
-/// From the commit of an update of half of the rows until it is seen, on average. The store merges its files now and then, so the
-/// fastest turn would say little; and each side goes first as often.
-async fn replication(args: &ConsoleArgs, source: &BenchSession, watcher: &Client, url: &str) -> io::Result<Point> {
+/// Measures the mean time from committing an update of half of the rows until it is visible. The fastest repetition would be misleading, because the store compacts its files from time to time. Each side goes first equally often.
+async fn replication(args: &ConsoleArgs, source: &BenchSession, watcher: &Client, url: &str) -> io::Result<Comparison> {
     let mut times = [0.0; 2];
     for (round, side) in (0..args.turns as usize).flat_map(|turn| [turn % 2, 1 - turn % 2]).enumerate() {
         let busy = connect(url).await?;
@@ -181,9 +179,9 @@ async fn replication(args: &ConsoleArgs, source: &BenchSession, watcher: &Client
                 "UPDATE accounts SET balance = balance + 1 WHERE id <= {half}; INSERT INTO rounds VALUES ({round})"
             ))
             .await?;
-        let begun = Instant::now();
-        round_is_seen(watcher, round as i64).await?;
-        times[side] += milliseconds(begun) / f64::from(args.turns);
+        let started_at = Instant::now();
+        wait_for_round(watcher, round as i64).await?;
+        times[side] += milliseconds(started_at) / f64::from(args.turns);
         if let Some(endless) = endless {
             if endless.is_finished() {
                 return Err(io::Error::other(format!("the endless query has ended: {:?}", endless.await?)));
@@ -192,15 +190,15 @@ async fn replication(args: &ConsoleArgs, source: &BenchSession, watcher: &Client
             endless.await?.ok();
         }
     }
-    Ok(Point { name: "replication beside an endless query", baseline: "alone", times })
+    Ok(Comparison { name: "replication beside an endless query", baseline: "alone", times })
 }
 
 async fn idle_session_bytes(daemon: &Daemon, url: &str) -> io::Result<u64> {
     let mut sessions = Vec::new();
-    // The first half takes up memory that the copy has left free, and what is made only once.
+    // The first half of the sessions absorbs the memory freed after the copy, and one-time allocations.
     let mut before = 0;
-    for number in 0..IDLE_SESSIONS {
-        if number == IDLE_SESSIONS / 2 {
+    for index in 0..IDLE_SESSIONS {
+        if index == IDLE_SESSIONS / 2 {
             before = memory_bytes(daemon.pid());
         }
         let session = connect(url).await?;

@@ -1,10 +1,9 @@
-//! A first copy beside `pg_dump | psql`, and a backlog beside `pg_recvlogical` to a file: one server's rows into embedded
-//! tablets, each beside PostgreSQL's own program for the same bytes in the same run.
+//! Replicates one server's rows into embedded tablets. Compares the initial copy with `pg_dump | psql`, and draining a backlog with `pg_recvlogical` writing to a file, on the same data in the same run.
 
 use super::CopyArgs;
 use super::daemon::{Daemon, write_embedded_config};
 use super::process::{cpu_seconds, memory_bytes};
-use super::server::{BenchServer, BenchSession, Folder, PUBLISHER, as_server};
+use super::server::{BenchServer, BenchSession, ScratchDir, PUBLISHER_SETTINGS, as_server_user};
 use super::wait::until;
 use crate::admin::Format;
 use crate::admin::client::AdminClient;
@@ -15,64 +14,63 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// The daemon's name, and its slot's.
+/// The name of the daemon and of its slot.
 const NAME: &str = "untorn";
-/// How often the daemon is asked how far it is.
-const LOOK: Duration = Duration::from_millis(20);
+/// How often the daemon's status is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// One thing that untorn did, beside PostgreSQL's own program.
+/// One measurement of untorn, compared with the equivalent PostgreSQL tool.
 #[derive(Clone, PartialEq, Debug, Serialize)]
-pub struct Measured {
-    /// `copy`: every row is durable and readers see it. `stage`: the backlog is durable at the replica. `show`: readers see it.
-    /// `shards`: as `copy`, from several servers.
+pub struct CopyResult {
+    /// `copy`: every row is durable and visible. `stage`: the backlog is durable at the replica. `show`: the backlog is visible. `shards`: like `copy`, but from several servers.
     pub point: &'static str,
     pub rows: u64,
-    /// What it is compared with.
+    /// The name of the baseline.
     pub baseline: &'static str,
-    /// Seconds that this took.
+    /// Seconds that the baseline took.
     pub baseline_seconds: f64,
-    /// Seconds from the daemon's start.
+    /// Seconds since the daemon started.
     pub seconds: f64,
-    /// untorn's time, as a multiple of the other's.
+    /// untorn's time as a multiple of the baseline's.
     pub times_baseline: f64,
-    /// Processor seconds of the daemon until then.
+    /// The daemon's CPU seconds up to that point.
     pub cpu_seconds: f64,
-    /// The daemon's own memory then.
+    /// The daemon's private memory at that point.
     pub memory_bytes: u64,
 }
 
 /// The daemon under measurement.
-struct Measuring {
+struct TimedDaemon {
     daemon: Daemon,
     admin: String,
-    begun: Instant,
+    started_at: Instant,
 }
 
-impl Measuring {
-    fn start(admin: &str, folder: &Path) -> io::Result<Self> {
-        Ok(Self { daemon: Daemon::start(NAME, folder)?, admin: admin.to_owned(), begun: Instant::now() })
+impl TimedDaemon {
+    fn start(admin: &str, dir: &Path) -> io::Result<Self> {
+        Ok(Self { daemon: Daemon::start(NAME, dir)?, admin: admin.to_owned(), started_at: Instant::now() })
     }
 
-    /// Waits until its status says so, and measures when that was.
+    /// Waits until the daemon's status satisfies `is_done`, and returns the measurement at that time.
     async fn until(
         &self,
         (point, rows): (&'static str, u64),
         (baseline, baseline_seconds): (&'static str, f64),
-        is_so: impl Fn(&Status) -> bool,
-    ) -> io::Result<Measured> {
+        is_done: impl Fn(&Status) -> bool,
+    ) -> io::Result<CopyResult> {
         let mut client = None;
         until(async || {
             if client.is_none() {
                 client = AdminClient::connect(self.admin.as_str()).await.ok();
             }
-            let Some(asked) = &mut client else { return Ok(false) };
-            let status = asked.status().await.map_err(io::Error::other)?;
-            tokio::time::sleep(LOOK).await;
-            Ok(is_so(&status))
+            let Some(connected) = &mut client else { return Ok(false) };
+            let status = connected.status().await.map_err(io::Error::other)?;
+            tokio::time::sleep(POLL_INTERVAL).await;
+            Ok(is_done(&status))
         })
         .await?;
-        let seconds = self.begun.elapsed().as_secs_f64();
-        Ok(Measured {
+        let seconds = self.started_at.elapsed().as_secs_f64();
+        Ok(CopyResult {
             point,
             rows,
             baseline,
@@ -84,31 +82,31 @@ impl Measuring {
         })
     }
 
-    /// Fails unless `untorn verify` finds every row as it is at the source.
+    /// Fails unless `untorn verify` finds that every row matches the source.
     fn verify(&self) -> io::Result<()> {
         let mut verify = Command::new(std::env::current_exe()?);
         verify.args(["verify", "--admin", &self.admin]).stdout(Stdio::null());
-        succeed("untorn verify", verify)
+        run_checked("untorn verify", verify)
     }
 }
 
-/// Measures both.
+/// Measures the initial copy and the backlog.
 ///
 /// # Errors
-/// A server or a program fails, or rows are missing at the end.
+/// Fails if a server or a program fails, or if rows are missing at the end.
 pub async fn copy(args: &CopyArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
     let name = format!("untorn-copy-{}", std::process::id());
-    let folder = Folder(args.output.dir.clone().unwrap_or_else(std::env::temp_dir).join(name));
-    let folder = folder.0.as_path();
-    let source = filled(args, &folder.join("source"), "true").await?;
+    let dir = ScratchDir(args.output.dir.clone().unwrap_or_else(std::env::temp_dir).join(name));
+    let dir = dir.0.as_path();
+    let source = start_with_rows(args, &dir.join("source"), "true").await?;
     let at_source = source.connect("postgres").await?;
 
-    let dumped = dump(args, &source, folder).await?;
-    let admin = write_embedded_config(NAME, &[source.url("postgres")], folder)?;
-    let measured = first_copy(&admin, folder, ("copy", args.rows), ("pg_dump | psql", dumped)).await?;
-    say(args, out, &measured)?;
+    let dumped = dump(args, &source, dir).await?;
+    let admin = write_embedded_config(NAME, &[source.url("postgres")], dir)?;
+    let measured = initial_copy(&admin, dir, ("copy", args.rows), ("pg_dump | psql", dumped)).await?;
+    print(args, out, &measured)?;
     if let Some(shards) = args.shards {
-        say(args, out, &copy_shards(args, &folder.join("shards"), shards, measured.seconds).await?)?;
+        print(args, out, &copy_shards(args, &dir.join("shards"), shards, measured.seconds).await?)?;
     }
     if args.changes == 0 {
         return Ok(());
@@ -116,26 +114,26 @@ pub async fn copy(args: &CopyArgs, out: &mut (impl Write + Send)) -> io::Result<
 
     at_source.run("SELECT pg_create_logical_replication_slot('file', 'pgoutput', false, true)").await?;
     let end = backlog(&at_source, args).await?;
-    let received = receive(args, &source, folder, &end).await?;
+    let received = receive(args, &source, dir, &end).await?;
     let end = end.parse::<Position>().map_err(io::Error::other)?.gauge();
-    let mut measuring = Measuring::start(&admin, folder)?;
+    let mut timed = TimedDaemon::start(&admin, dir)?;
     let baseline = ("pg_recvlogical", received);
     let is_staged = |status: &Status| status.streams.iter().all(|stream| stream.durable.gauge() >= end);
-    let staged = measuring.until(("stage", args.changes), baseline, is_staged).await?;
-    let is_shown = |status: &Status| {
+    let staged = timed.until(("stage", args.changes), baseline, is_staged).await?;
+    let is_visible = |status: &Status| {
         let counts = &status.transactions;
         is_staged(status) && counts.pending + counts.waiting_to_commit + counts.committed_not_applied == 0
     };
-    let shown = measuring.until(("show", args.changes), baseline, is_shown).await?;
-    measuring.verify()?;
-    say(args, out, &staged)?;
-    say(args, out, &shown)?;
-    measuring.daemon.stop()
+    let visible = timed.until(("show", args.changes), baseline, is_visible).await?;
+    timed.verify()?;
+    print(args, out, &staged)?;
+    print(args, out, &visible)?;
+    timed.daemon.stop()
 }
 
-/// A server with the rows whose number `s` fits a condition.
-async fn filled(args: &CopyArgs, folder: &Path, condition: &str) -> io::Result<BenchServer> {
-    let server = BenchServer::start(&args.pg_bin, folder, &PUBLISHER).await?;
+/// Starts a server and loads the rows whose number `s` satisfies `condition`.
+async fn start_with_rows(args: &CopyArgs, dir: &Path, condition: &str) -> io::Result<BenchServer> {
+    let server = BenchServer::start(&args.pg_bin, dir, &PUBLISHER_SETTINGS).await?;
     let session = server.connect("postgres").await?;
     // About 110 bytes a row.
     session.run("CREATE TABLE items (id int8 PRIMARY KEY, n int8, body text, changed timestamptz)").await?;
@@ -146,32 +144,32 @@ async fn filled(args: &CopyArgs, folder: &Path, condition: &str) -> io::Result<B
     Ok(server)
 }
 
-async fn first_copy(
+async fn initial_copy(
     admin: &str,
-    folder: &Path,
+    dir: &Path,
     point: (&'static str, u64),
     baseline: (&'static str, f64),
-) -> io::Result<Measured> {
-    let mut measuring = Measuring::start(admin, folder)?;
+) -> io::Result<CopyResult> {
+    let mut timed = TimedDaemon::start(admin, dir)?;
     let copied = |status: &Status| status.ready && status.streams.iter().all(|s| s.copy.state == CopyPhase::Done);
-    let measured = measuring.until(point, baseline, copied).await?;
-    measuring.verify()?;
-    measuring.daemon.stop().map(|()| measured)
+    let measured = timed.until(point, baseline, copied).await?;
+    timed.verify()?;
+    timed.daemon.stop().map(|()| measured)
 }
 
-/// Copies the same rows from several servers, over which they are spread by hash.
-async fn copy_shards(args: &CopyArgs, folder: &Path, shards: u64, one_server: f64) -> io::Result<Measured> {
+/// Copies the same rows from several servers, across which they are distributed by hash.
+async fn copy_shards(args: &CopyArgs, dir: &Path, shards: u64, one_server: f64) -> io::Result<CopyResult> {
     let mut servers = Vec::new();
     for shard in 0..shards {
         let condition = format!("abs(hashint8(s) % {shards}) = {shard}");
-        servers.push(filled(args, &folder.join(shard.to_string()), &condition).await?);
+        servers.push(start_with_rows(args, &dir.join(shard.to_string()), &condition).await?);
     }
     let urls: Vec<String> = servers.iter().map(|server| server.url("postgres")).collect();
-    let admin = write_embedded_config(NAME, &urls, folder)?;
-    first_copy(&admin, folder, ("shards", args.rows), ("one server", one_server)).await
+    let admin = write_embedded_config(NAME, &urls, dir)?;
+    initial_copy(&admin, dir, ("shards", args.rows), ("one server", one_server)).await
 }
 
-/// Inserts the rows from one number to another.
+/// Returns the SQL that inserts the rows numbered `from` through `to`.
 fn insert(from: &str, to: &str) -> String {
     format!(
         "INSERT INTO items SELECT s, s::int8 * 7919 % 1000003, md5(s::text) || md5((s + 1)::text), \
@@ -179,35 +177,35 @@ fn insert(from: &str, to: &str) -> String {
     )
 }
 
-/// Two changes of five in transactions of their own, the others in one; answers the end of its WAL.
+/// Writes 40% of the changes as single-row transactions and the rest as one transaction. Returns the WAL position after them.
 async fn backlog(at_source: &BenchSession, CopyArgs { rows, changes, .. }: &CopyArgs) -> io::Result<String> {
-    let alone = changes * 2 / 5;
+    let single_row = changes * 2 / 5;
     at_source.run("SET synchronous_commit = off").await?;
     let number = format!("{rows} + t");
     let each = insert(&number, &number);
-    at_source.run(&format!("DO $$ BEGIN FOR t IN 1..{alone} LOOP {each}; COMMIT; END LOOP; END $$")).await?;
+    at_source.run(&format!("DO $$ BEGIN FOR t IN 1..{single_row} LOOP {each}; COMMIT; END LOOP; END $$")).await?;
     at_source.run("SET synchronous_commit = on").await?;
-    at_source.run(&insert(&(rows + alone + 1).to_string(), &(rows + changes).to_string())).await?;
+    at_source.run(&insert(&(rows + single_row + 1).to_string(), &(rows + changes).to_string())).await?;
     let end = at_source.run("SELECT pg_current_wal_flush_lsn()").await?;
     end.ok_or_else(|| io::Error::other("a server without a position"))
 }
 
-/// Seconds that `pg_dump | psql` takes into a second server.
-async fn dump(args: &CopyArgs, source: &BenchServer, folder: &Path) -> io::Result<f64> {
+/// Returns the seconds that `pg_dump | psql` takes to load a second server.
+async fn dump(args: &CopyArgs, source: &BenchServer, dir: &Path) -> io::Result<f64> {
     let target =
-        BenchServer::start(&args.pg_bin, &folder.join("target"), &["autovacuum=off", "max_wal_size=16GB"]).await?;
-    let begun = Instant::now();
-    let mut dump = as_server(Command::new(args.pg_bin.join("pg_dump")))?;
+        BenchServer::start(&args.pg_bin, &dir.join("target"), &["autovacuum=off", "max_wal_size=16GB"]).await?;
+    let started_at = Instant::now();
+    let mut dump = as_server_user(Command::new(args.pg_bin.join("pg_dump")))?;
     let mut dump =
         dump.args(["--table", "items", "--dbname", &source.url("postgres")]).stdout(Stdio::piped()).spawn()?;
-    let mut restore = as_server(Command::new(args.pg_bin.join("psql")))?;
+    let mut restore = as_server_user(Command::new(args.pg_bin.join("psql")))?;
     restore.args(["--quiet", "--no-psqlrc", "--set", "ON_ERROR_STOP=1", "--dbname", &target.url("postgres")]);
     restore.stdin(dump.stdout.take().map_or_else(Stdio::null, Stdio::from));
-    succeed("psql", restore)?;
+    run_checked("psql", restore)?;
     if !dump.wait()?.success() {
         return Err(io::Error::other("pg_dump failed"));
     }
-    let seconds = begun.elapsed().as_secs_f64();
+    let seconds = started_at.elapsed().as_secs_f64();
     let count = target.connect("postgres").await?.run("SELECT count(*) FROM items").await?;
     if count != Some(args.rows.to_string()) {
         return Err(io::Error::other(format!("pg_dump | psql brought {count:?} of {} rows", args.rows)));
@@ -215,29 +213,29 @@ async fn dump(args: &CopyArgs, source: &BenchServer, folder: &Path) -> io::Resul
     Ok(seconds)
 }
 
-/// Seconds that `pg_recvlogical` takes to write the backlog to a file, in the form in which untorn asks for it.
-async fn receive(args: &CopyArgs, source: &BenchServer, folder: &Path, end: &str) -> io::Result<f64> {
-    let file = folder.join("source").join("received");
-    let begun = Instant::now();
-    let mut receive = as_server(Command::new(args.pg_bin.join("pg_recvlogical")))?;
+/// Returns the seconds that `pg_recvlogical` takes to write the backlog to a file, in the format that untorn requests.
+async fn receive(args: &CopyArgs, source: &BenchServer, dir: &Path, end: &str) -> io::Result<f64> {
+    let file = dir.join("source").join("received");
+    let started_at = Instant::now();
+    let mut receive = as_server_user(Command::new(args.pg_bin.join("pg_recvlogical")))?;
     receive.args(["--start", "--no-loop", "--slot", "file", "--endpos", end, "--dbname", &source.url("postgres")]);
     for option in ["proto_version=3", "publication_names=untorn", "streaming=on"] {
         receive.args(["--option", option]);
     }
     receive.arg("--file").arg(&file);
-    succeed("pg_recvlogical", receive)?;
-    let seconds = begun.elapsed().as_secs_f64();
+    run_checked("pg_recvlogical", receive)?;
+    let seconds = started_at.elapsed().as_secs_f64();
     std::fs::remove_file(&file)?;
     source.connect("postgres").await?.run("SELECT pg_drop_replication_slot('file')").await?;
     Ok(seconds)
 }
 
-fn succeed(name: &str, mut command: Command) -> io::Result<()> {
-    let ended = command.status()?;
-    if ended.success() { Ok(()) } else { Err(io::Error::other(format!("{name}: {ended}"))) }
+fn run_checked(name: &str, mut command: Command) -> io::Result<()> {
+    let status = command.status()?;
+    if status.success() { Ok(()) } else { Err(io::Error::other(format!("{name}: {status}"))) }
 }
 
-fn say(args: &CopyArgs, out: &mut impl Write, measured: &Measured) -> io::Result<()> {
+fn print(args: &CopyArgs, out: &mut impl Write, measured: &CopyResult) -> io::Result<()> {
     match args.output.format {
         Format::Json => writeln!(out, "{}", serde_json::to_string(measured)?)?,
         Format::Text => writeln!(

@@ -1,10 +1,9 @@
-//! Durable transactions over several tablets, through gRPC and all, beside the bare store that writes the same rows with the
-//! same durability in the same run.
+//! Measures durable multi-tablet transactions end to end, including gRPC. The baseline writes the same rows directly to the store, with the same durability and in the same run.
 
 use super::EmbeddedArgs;
-use super::backlog::{Backlog, BacklogHistory, TABLETS_EACH, VALUE_BYTES};
+use super::backlog::{Backlog, BacklogSpec, TABLETS_PER_TRANSACTION, VALUE_BYTES};
 use super::process::memory_bytes;
-use super::server::Folder;
+use super::server::ScratchDir;
 use crate::admin::Format;
 use crate::demo::Plan;
 use crate::demo::pipeline::Pipeline;
@@ -23,12 +22,12 @@ use tokio::net::TcpListener;
 use tokio::time::timeout;
 use tonic::transport::server::TcpIncoming;
 
-/// How long one point may take.
-const PATIENCE: Duration = Duration::from_secs(1_800);
-/// Replica tablets, and keyspaces of the bare store.
+/// The time limit for one measurement.
+const TIMEOUT: Duration = Duration::from_secs(1_800);
+/// The number of replica tablets, and of keyspaces in the baseline.
 const REPLICA_TABLETS: u16 = 4;
-/// Transactions that the bare store makes durable together: about as many as untorn's tablets do under load.
-const GROUP: u64 = 256;
+/// Transactions per sync in the baseline: about as many as untorn's tablets sync together under load.
+const TRANSACTIONS_PER_SYNC: u64 = 256;
 
 /// One point of a curve.
 #[derive(Clone, PartialEq, Debug, Serialize)]
@@ -36,60 +35,60 @@ pub struct CurvePoint {
     /// Which curve: `tablets`, `waiting` or `rows`.
     pub curve: &'static str,
     pub source_tablets: u64,
-    /// Transactions that waited all the while.
+    /// Transactions that stayed undecided throughout.
     pub waiting: u64,
     /// Rows of each transaction.
     pub rows_per_transaction: u64,
     /// Transactions that were committed.
     pub transactions: u64,
-    /// From the first record being readable at the source to the last transaction being visible, durable everywhere.
+    /// Seconds from the first record being readable at the source until the last transaction is visible and durable everywhere.
     pub seconds: f64,
     pub transactions_per_second: f64,
     pub rows_per_second: f64,
-    /// Rows a second of the bare store.
+    /// Rows per second when writing directly to the store.
     pub store_rows_per_second: f64,
-    /// untorn's rows a second, as a part of the bare store's.
+    /// untorn's rows per second as a fraction of the store's.
     pub times_store: f64,
-    /// This process's own memory at the end: source, replica and all.
+    /// This process's private memory at the end, including both source and replica.
     pub memory_bytes: u64,
 }
 
-/// Measures every point. `spawn` runs a tablet store's worker on a thread of its own.
+/// Runs every measurement. `spawn` runs a tablet store's worker on a dedicated thread.
 ///
 /// # Errors
-/// A folder, the output, or the replica failed.
+/// Fails if the working directory, the output or the replica fails.
 pub async fn embedded(
     args: &EmbeddedArgs,
     out: &mut (impl Write + Send),
     spawn: impl Fn(Worker) -> io::Result<()>,
 ) -> io::Result<()> {
     let name = format!("untorn-embedded-{}", std::process::id());
-    let folder = Folder(args.output.dir.clone().unwrap_or_else(std::env::temp_dir).join(name));
-    let rows = args.transactions * TABLETS_EACH;
-    let usual = BacklogHistory { tablets: 4, waiting: 0, transactions: args.transactions, rows: TABLETS_EACH };
-    let tablets = args.tablets.iter().map(|&tablets| ("tablets", BacklogHistory { tablets: tablets.into(), ..usual }));
-    let waiting = args.waiting.iter().map(|&waiting| ("waiting", BacklogHistory { waiting, ..usual }));
-    let each = args
+    let dir = ScratchDir(args.output.dir.clone().unwrap_or_else(std::env::temp_dir).join(name));
+    let rows = args.transactions * TABLETS_PER_TRANSACTION;
+    let base = BacklogSpec { tablets: 4, waiting: 0, transactions: args.transactions, rows: TABLETS_PER_TRANSACTION };
+    let tablets = args.tablets.iter().map(|&tablets| ("tablets", BacklogSpec { tablets: tablets.into(), ..base }));
+    let waiting = args.waiting.iter().map(|&waiting| ("waiting", BacklogSpec { waiting, ..base }));
+    let row_counts = args
         .rows
         .iter()
-        .map(|&each| ("rows", BacklogHistory { rows: each, transactions: (rows / each).max(1), ..usual }));
+        .map(|&per_txn| ("rows", BacklogSpec { rows: per_txn, transactions: (rows / per_txn).max(1), ..base }));
     if args.output.format == Format::Text {
         writeln!(out, "curve    tablets   waiting  rows/txn      txn/s     rows/s  store rows/s  × store       MiB")?;
     }
-    for (number, (curve, history)) in tablets.chain(waiting).chain(each).enumerate() {
-        let point = folder.0.join(number.to_string());
-        let store = bare(history, &point.join("bare"))?;
-        let seconds = replicated(history, &point.join("untorn"), &spawn).await?;
+    for (index, (curve, spec)) in tablets.chain(waiting).chain(row_counts).enumerate() {
+        let point = dir.0.join(index.to_string());
+        let store = write_directly(spec, &point.join("bare"))?;
+        let seconds = replicate(spec, &point.join("untorn"), &spawn).await?;
         let rate = |count: u64, seconds: f64| count as f64 / seconds;
-        let rows = history.transactions * history.rows;
+        let rows = spec.transactions * spec.rows;
         let measured = CurvePoint {
             curve,
-            source_tablets: history.tablets,
-            waiting: history.waiting,
-            rows_per_transaction: history.rows,
-            transactions: history.transactions,
+            source_tablets: spec.tablets,
+            waiting: spec.waiting,
+            rows_per_transaction: spec.rows,
+            transactions: spec.transactions,
             seconds,
-            transactions_per_second: rate(history.transactions, seconds),
+            transactions_per_second: rate(spec.transactions, seconds),
             rows_per_second: rate(rows, seconds),
             store_rows_per_second: rate(rows, store),
             times_store: store / seconds,
@@ -116,75 +115,75 @@ pub async fn embedded(
     Ok(())
 }
 
-/// Seconds that the store alone takes for the rows: one atomic batch a transaction, one barrier a group.
-fn bare(history: BacklogHistory, folder: &Path) -> io::Result<f64> {
-    std::fs::create_dir_all(folder)?;
-    // Kept as the tablets' own store is, and with a barrier where it is asked for by name, as there.
-    let database = open_database(folder).map_err(io::Error::other)?;
+/// Returns the seconds needed to write the rows directly to the store: one atomic batch per transaction, one sync per group.
+fn write_directly(spec: BacklogSpec, dir: &Path) -> io::Result<f64> {
+    std::fs::create_dir_all(dir)?;
+    // Configured like the tablets' store, which also syncs only on explicit request.
+    let database = open_database(dir).map_err(io::Error::other)?;
     let memtable_bytes = memtable_bytes(REPLICA_TABLETS.into());
-    let options = |number: u16| keyspace_options(number.into(), memtable_bytes);
-    let space = |number: u16| database.keyspace(&format!("tablet-{number}"), || options(number));
+    let options = |index: u16| keyspace_options(index.into(), memtable_bytes);
+    let space = |index: u16| database.keyspace(&format!("tablet-{index}"), || options(index));
     let spaces = (0..REPLICA_TABLETS).map(space).collect::<Result<Vec<_>, _>>().map_err(io::Error::other)?;
-    let (value, begun) = ([b'x'; VALUE_BYTES], Instant::now());
-    for n in 0..history.transactions {
+    let (value, started_at) = ([b'x'; VALUE_BYTES], Instant::now());
+    for n in 0..spec.transactions {
         let mut batch = database.batch();
-        for (key, space) in history.keys(n).zip(spaces.iter().cycle()) {
+        for (key, space) in spec.keys(n).zip(spaces.iter().cycle()) {
             batch.insert(space, key, value);
         }
         batch.commit().map_err(io::Error::other)?;
-        // A group of large transactions is as many rows as a group of small ones.
-        if n % (GROUP * TABLETS_EACH / history.rows).max(1) == 0 || n + 1 == history.transactions {
+        // A group has the same number of rows, whatever the transaction size.
+        if n % (TRANSACTIONS_PER_SYNC * TABLETS_PER_TRANSACTION / spec.rows).max(1) == 0 || n + 1 == spec.transactions {
             database.persist(PersistMode::SyncData).map_err(io::Error::other)?;
         }
     }
-    Ok(begun.elapsed().as_secs_f64())
+    Ok(started_at.elapsed().as_secs_f64())
 }
 
-/// Seconds that untorn takes for the transactions.
-pub(super) async fn replicated(
-    history: BacklogHistory,
-    folder: &Path,
+/// Returns the seconds that untorn takes to replicate the transactions.
+pub(super) async fn replicate(
+    spec: BacklogSpec,
+    dir: &Path,
     spawn: impl Fn(Worker) -> io::Result<()>,
 ) -> io::Result<f64> {
-    let drained = async |universe: Arc<Backlog>, plan| {
+    let drained = async |backlog: Arc<Backlog>, plan| {
         let replica = Pipeline::start(plan, spawn).await.map_err(io::Error::other)?;
         let drained = async {
-            let ended = || io::Error::other("the replica ended");
-            replica.safe_above(BacklogHistory::begin().previous()).await.ok_or_else(ended)?;
-            let begun = Instant::now();
-            universe.open();
-            replica.safe_above(history.end().previous()).await.ok_or_else(ended)?;
-            Ok(begun.elapsed().as_secs_f64())
+            let exited = || io::Error::other("the replica ended");
+            replica.safe_above(BacklogSpec::begin().previous()).await.ok_or_else(exited)?;
+            let started_at = Instant::now();
+            backlog.open();
+            replica.safe_above(spec.end().previous()).await.ok_or_else(exited)?;
+            Ok(started_at.elapsed().as_secs_f64())
         };
         let seconds = tokio::select! {
-            seconds = timeout(PATIENCE, drained) => seconds.map_err(io::Error::other)?,
-            why = replica.failed() => Err(io::Error::other(why)),
+            seconds = timeout(TIMEOUT, drained) => seconds.map_err(io::Error::other)?,
+            reason = replica.failed() => Err(io::Error::other(reason)),
         };
         replica.stop().await;
         seconds
     };
-    served(Backlog::new(history), folder, drained).await
+    with_server(Backlog::new(spec), dir, drained).await
 }
 
-/// Serves a universe over loopback while somebody reads it.
-pub(super) async fn served<T>(
-    universe: Arc<Backlog>,
-    folder: &Path,
+/// Serves `backlog` over loopback while `read` runs.
+pub(super) async fn with_server<T>(
+    backlog: Arc<Backlog>,
+    dir: &Path,
     read: impl AsyncFnOnce(Arc<Backlog>, Plan) -> io::Result<T>,
 ) -> io::Result<T> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
     let plan = Plan {
-        data_dir: folder.to_owned(),
+        data_dir: dir.to_owned(),
         source: listener.local_addr()?,
-        source_tablets: universe.names().to_vec(),
+        source_tablets: backlog.names().to_vec(),
         replica_tablets: REPLICA_TABLETS,
         gate: true,
     };
     let server = crate::proto::transport::server()
-        .add_service(cdc_service(Arc::clone(&universe) as _))
+        .add_service(cdc_service(Arc::clone(&backlog) as _))
         .serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true)));
     tokio::select! {
         ended = server => Err(io::Error::other(format!("the source's service ended: {ended:?}"))),
-        read = read(universe, plan) => read,
+        read = read(backlog, plan) => read,
     }
 }

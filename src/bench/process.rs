@@ -1,8 +1,8 @@
-//! What processes used, from `/proc`.
+//! Reads the resource usage of processes from `/proc`.
 
 use std::fs;
 
-/// The kernel's unit of CPU time in `/proc`, on every Linux that people run: a hundredth of a second.
+/// The unit of CPU time in `/proc`: 1/100 s on all common Linux systems.
 const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Fields of `/proc/PID/stat` after the command's name.
@@ -15,15 +15,15 @@ fn ticks(fields: &[String], from: usize, count: usize) -> f64 {
     fields.iter().skip(from).take(count).filter_map(|field| field.parse::<f64>().ok()).sum()
 }
 
-/// CPU seconds of a process, and of its children, ended ones included.
+/// Returns the CPU seconds of a process and its children, including those that have exited.
 #[must_use]
 pub fn cpu_seconds(pid: u32) -> f64 {
     loop {
         let Some(own) = stat(pid) else { return 0.0 };
         let running = children(pid).into_iter().filter_map(stat).map(|fields| ticks(&fields, 11, 2)).sum::<f64>();
-        // utime, stime, and those of children that have ended: one that does meanwhile is in neither sum, or in both.
-        let ended = |fields: &[String]| ticks(fields, 13, 2);
-        if stat(pid).is_none_or(|again| ended(&again) == ended(&own)) {
+        // Retry if a child exited in the meantime: its time would be counted twice or not at all.
+        let exited = |fields: &[String]| ticks(fields, 13, 2);
+        if stat(pid).is_none_or(|again| exited(&again) == exited(&own)) {
             return (ticks(&own, 11, 4) + running) / TICKS_PER_SECOND;
         }
     }
@@ -36,20 +36,20 @@ fn children(pid: u32) -> Vec<u32> {
     pids.filter(|&child| stat(child).is_some_and(|fields| fields.get(1) == Some(&parent))).collect()
 }
 
-/// Bytes of a process's own memory that are resident now: without files and what it shares.
+/// Returns a process's resident private memory in bytes, excluding mapped files and shared memory.
 #[must_use]
 pub fn memory_bytes(pid: u32) -> u64 {
     status_bytes(pid, "RssAnon:")
 }
 
-/// The most that was resident of a process since [`forget_peak`], or since its start.
+/// Returns a process's peak resident memory since [`reset_peak`], or since it started.
 #[must_use]
 pub fn peak_memory_bytes(pid: u32) -> u64 {
     status_bytes(pid, "VmHWM:")
 }
 
-/// From here on a process's peak is that of what it still does. Whom the kernel refuses keeps the old one.
-pub fn forget_peak(pid: u32) {
+/// Resets a process's peak memory. If the kernel refuses, the old peak remains.
+pub fn reset_peak(pid: u32) {
     fs::write(format!("/proc/{pid}/clear_refs"), "5").ok();
 }
 

@@ -1,32 +1,30 @@
-//! One history into each competitor: drained from a backlog while the source is idle, and counted only when the rows are
-//! equal.
+//! Applies one workload with each competitor. The workload is drained as a backlog while the source is idle, and a result counts only if the rows match the source.
 //!
-//! Each competitor has a database of its own in one replica server, and its slot at the source before the history is
-//! made; so all of them drain the same bytes, one after the other.
+//! Each competitor has its own database on one replica server, and its slot is created before the workload runs. All of them therefore drain the same WAL, one after the other.
 
 use super::daemon::{Daemon, write_config};
-use super::history::{Point, TABLES, rows_before};
+use super::workload::{RaceWorkload, TABLES, initial_rows};
 use super::latency;
 use super::process::{cpu_seconds, memory_bytes};
 use super::report::{Drain, Latency, latency_table, table};
-use super::server::{BenchServer, BenchSession, Folder, PUBLISHER};
-use super::wait::{LOOK, PATIENCE, until};
+use super::server::{BenchServer, BenchSession, ScratchDir, PUBLISHER_SETTINGS};
+use super::wait::{POLL_INTERVAL, TIMEOUT, until};
 use super::{RaceArgs, ceiling};
 use crate::admin::Format;
 use std::io::{self, Write};
 use std::path::Path;
 use std::time::Instant;
 
-/// The version, as `server_version_num` says it, since which a subscription applies large transactions while they stream.
+/// The first `server_version_num` at which a subscription applies large transactions while they are being streamed.
 const PARALLEL_SINCE: u32 = 160_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Competitor {
     name: &'static str,
-    /// The database, the slot and the subscription.
+    /// The name of the database, the slot and the subscription.
     database: &'static str,
     untorn: bool,
-    /// Whether commits wait for the disk.
+    /// Whether commits wait for the WAL flush.
     durable: bool,
 }
 
@@ -37,16 +35,16 @@ const COMPETITORS: [Competitor; 4] = [
     Competitor { name: "untorn, off", database: "untorn_off", untorn: true, durable: false },
 ];
 
-/// Runs the race.
+/// Runs the benchmark.
 ///
 /// # Errors
-/// A server or a competitor fails, or a competitor's rows are not the source's.
+/// Fails if a server or a competitor fails, or if a competitor's rows differ from the source's.
 pub async fn race(args: &RaceArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
     let name = format!("untorn-race-{}", std::process::id());
-    let folder = Folder(args.output.dir.clone().unwrap_or_else(std::env::temp_dir).join(name));
+    let dir = ScratchDir(args.output.dir.clone().unwrap_or_else(std::env::temp_dir).join(name));
     let (mut all, mut latencies) = (Vec::new(), Vec::new());
     for &point in &args.points {
-        let (drains, watched) = run_point(args, point, &folder.0.join(point.name())).await?;
+        let (drains, measured) = run_point(args, point, &dir.0.join(point.name())).await?;
         for drain in &drains {
             match args.output.format {
                 Format::Json => writeln!(out, "{}", serde_json::to_string(drain)?)?,
@@ -54,11 +52,11 @@ pub async fn race(args: &RaceArgs, out: &mut (impl Write + Send)) -> io::Result<
             }
             out.flush()?;
         }
-        for latency in watched.iter().filter(|_| args.output.format == Format::Json) {
+        for latency in measured.iter().filter(|_| args.output.format == Format::Json) {
             writeln!(out, "{}", serde_json::to_string(latency)?)?;
         }
         all.extend(drains);
-        latencies.extend(watched);
+        latencies.extend(measured);
     }
     if args.output.format == Format::Text {
         write!(out, "{}{}", table(&all), latency_table(&latencies))?;
@@ -70,48 +68,48 @@ pub async fn race(args: &RaceArgs, out: &mut (impl Write + Send)) -> io::Result<
     }
 }
 
-async fn run_point(args: &RaceArgs, point: Point, folder: &Path) -> io::Result<(Vec<Drain>, Vec<Latency>)> {
-    let source = BenchServer::start(&args.pg_bin, &folder.join("source"), &PUBLISHER).await?;
+async fn run_point(args: &RaceArgs, point: RaceWorkload, dir: &Path) -> io::Result<(Vec<Drain>, Vec<Latency>)> {
+    let source = BenchServer::start(&args.pg_bin, &dir.join("source"), &PUBLISHER_SETTINGS).await?;
     let replica =
-        BenchServer::start(&args.pg_bin, &folder.join("replica"), &["autovacuum=off", "max_wal_size=16GB"]).await?;
+        BenchServer::start(&args.pg_bin, &dir.join("replica"), &["autovacuum=off", "max_wal_size=16GB"]).await?;
     let at_source = source.connect("postgres").await?;
     at_source.run(TABLES).await?;
-    at_source.run(&rows_before()).await?;
+    at_source.run(&initial_rows()).await?;
     at_source.run("CREATE PUBLICATION untorn FOR ALL TABLES").await?;
     for competitor in COMPETITORS {
-        prepare(competitor, &source, &replica, folder).await?;
+        prepare(competitor, &source, &replica, dir).await?;
     }
     at_source.run(&create_slot(ceiling::SLOT)).await?;
     at_source.run("SET synchronous_commit = off").await?;
     for sql in point.sql(args.rows) {
         at_source.run(&sql).await?;
     }
-    let wanted = hash(&at_source).await?;
+    let expected = hash(&at_source).await?;
     let mut drains: Vec<Drain> = Vec::new();
     for competitor in COMPETITORS {
         let at_replica = replica.connect(competitor.database).await?;
         at_replica.run("CHECKPOINT").await?;
-        let mut drain = drain(args, point, competitor, &source, &replica, folder).await?;
-        drain.equal = hash(&at_replica).await? == wanted;
+        let mut drain = drain(args, point, competitor, &source, &replica, dir).await?;
+        drain.equal = hash(&at_replica).await? == expected;
         let native = drains.iter().find(|_| competitor.untorn).and(drains.last());
         drain.times_native = native.map(|native| drain.rows_per_second / native.rows_per_second);
         drains.push(drain);
     }
-    // Last, when all of it is warm: nobody had it easier.
-    let sent_in = ceiling::seconds(&source).await?;
+    // Measured last, with warm caches, so that no competitor had better conditions.
+    let source_seconds = ceiling::seconds(&source).await?;
     for drain in &mut drains {
-        drain.times_source = sent_in / drain.seconds;
+        drain.times_source = source_seconds / drain.seconds;
     }
     let mut latencies = Vec::new();
-    let watched = if point == Point::Small && args.latency_seconds > 0 { &drains[..] } else { &[] };
-    let mut natives = None;
-    for (competitor, drain) in COMPETITORS.into_iter().zip(watched) {
+    let latency_runs = if point == RaceWorkload::Small && args.latency_seconds > 0 { &drains[..] } else { &[] };
+    let mut native_load = None;
+    for (competitor, drain) in COMPETITORS.into_iter().zip(latency_runs) {
         let half = (drain.transactions_per_second / 2.0).max(1.0) as u64;
-        // Under the load of the subscription before it, too: two times are comparable at one load only.
-        let loads = if competitor.untorn { natives.into_iter().chain([half]).collect() } else { vec![half] };
-        natives = Some(half);
+        // untorn also runs at the preceding subscription's load, because latencies are comparable only at equal load.
+        let loads = if competitor.untorn { native_load.into_iter().chain([half]).collect() } else { vec![half] };
+        native_load = Some(half);
         let at_replica = replica.connect(competitor.database).await?;
-        let daemon = start(competitor, &at_replica, folder).await?;
+        let daemon = start(competitor, &at_replica, dir).await?;
         for load in loads {
             let seconds = args.latency_seconds;
             latencies.push(latency::measure(competitor.name, &source, &at_replica, load, seconds).await?);
@@ -121,25 +119,25 @@ async fn run_point(args: &RaceArgs, point: Point, folder: &Path) -> io::Result<(
     Ok((drains, latencies))
 }
 
-/// Makes a competitor's database and slot.
-async fn prepare(competitor: Competitor, source: &BenchServer, replica: &BenchServer, folder: &Path) -> io::Result<()> {
+/// Creates a competitor's database and slot.
+async fn prepare(competitor: Competitor, source: &BenchServer, replica: &BenchServer, dir: &Path) -> io::Result<()> {
     let Competitor { database, untorn, durable, .. } = competitor;
     replica.connect("postgres").await?.run(&format!("CREATE DATABASE {database}")).await?;
     let at_replica = replica.connect(database).await?;
     at_replica.run(TABLES).await?;
     if untorn {
-        write_config(database, durable, std::slice::from_ref(source), replica, folder)?;
-        let mut daemon = Daemon::start(database, folder)?;
+        write_config(database, durable, std::slice::from_ref(source), replica, dir)?;
+        let mut daemon = Daemon::start(database, dir)?;
         until(async || Ok(count(&at_replica, "race").await? > 0)).await?;
         return daemon.stop();
     }
-    at_replica.run(&rows_before()).await?;
+    at_replica.run(&initial_rows()).await?;
     let commit = if durable { "on" } else { "off" };
     let streaming = if at_replica.version().await? >= PARALLEL_SINCE { "parallel" } else { "on" };
     let subscribe = format!(
         "CREATE SUBSCRIPTION {database} CONNECTION '{}' PUBLICATION untorn WITH (copy_data = false, enabled = false, \
          create_slot = false, slot_name = '{database}', streaming = {streaming}, synchronous_commit = {commit})",
-        source.words("postgres")
+        source.conninfo("postgres")
     );
     source.connect("postgres").await?.run(&create_slot(database)).await?;
     at_replica.run(&subscribe).await?;
@@ -153,16 +151,16 @@ fn create_slot(name: &str) -> String {
 /// Lets a competitor drain its backlog.
 async fn drain(
     args: &RaceArgs,
-    point: Point,
+    point: RaceWorkload,
     competitor: Competitor,
     source: &BenchServer,
     replica: &BenchServer,
-    folder: &Path,
+    dir: &Path,
 ) -> io::Result<Drain> {
     let at_replica = replica.connect(competitor.database).await?;
     let cpu_before = cpu_seconds(replica.pid());
-    let begun = Instant::now();
-    let daemon = start(competitor, &at_replica, folder).await?;
+    let started_at = Instant::now();
+    let daemon = start(competitor, &at_replica, dir).await?;
     let applying =
         if competitor.untorn { "SELECT backend FROM untorn.progress" } else { "SELECT pid FROM pg_stat_subscription" };
     let mut peak = 0;
@@ -170,17 +168,17 @@ async fn drain(
     while count(&at_replica, "over").await? == 0 {
         let pid = at_replica.run(applying).await?.and_then(|pid| pid.parse::<u32>().ok());
         peak = peak.max([pid, daemon_pid].into_iter().flatten().map(memory_bytes).sum());
-        if begun.elapsed() > PATIENCE {
+        if started_at.elapsed() > TIMEOUT {
             return Err(io::Error::other(format!("{} does not drain {}", competitor.name, point.name())));
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let seconds = begun.elapsed().as_secs_f64();
+    let seconds = started_at.elapsed().as_secs_f64();
     let daemon_cpu = daemon_pid.map_or(0.0, cpu_seconds);
     let cpu = cpu_seconds(replica.pid()) - cpu_before + daemon_cpu;
     stop(competitor, daemon, &at_replica, source).await?;
     let (transactions, rows) =
-        (point.transactions(args.rows), point.transactions(args.rows) * point.rows_each(args.rows));
+        (point.transactions(args.rows), point.transactions(args.rows) * point.rows_per_transaction(args.rows));
     Ok(Drain {
         point: point.name(),
         competitor: competitor.name,
@@ -197,16 +195,16 @@ async fn drain(
     })
 }
 
-/// Starts a competitor; the daemon, if it is untorn.
-async fn start(competitor: Competitor, at_replica: &BenchSession, folder: &Path) -> io::Result<Option<Daemon>> {
+/// Starts a competitor. Returns the daemon if the competitor is untorn.
+async fn start(competitor: Competitor, at_replica: &BenchSession, dir: &Path) -> io::Result<Option<Daemon>> {
     if competitor.untorn {
-        return Daemon::start(competitor.database, folder).map(Some);
+        return Daemon::start(competitor.database, dir).map(Some);
     }
     at_replica.run(&format!("ALTER SUBSCRIPTION {} ENABLE", competitor.database)).await?;
     Ok(None)
 }
 
-/// Stops it again, and waits until the source has heard of it.
+/// Stops a competitor, and waits until its slot at the source is inactive.
 async fn stop(
     Competitor { database, .. }: Competitor,
     daemon: Option<Daemon>,
@@ -225,12 +223,12 @@ async fn stop(
     .await
 }
 
-/// The count and the hash of the rows, in no order.
+/// Returns the row count and an order-independent hash of the rows.
 async fn hash(session: &BenchSession) -> io::Result<Option<String>> {
     session.run("SELECT count(*) || ' ' || coalesce(sum(hashtextextended(race::text, 0)), 0) FROM race").await
 }
 
 async fn count(session: &BenchSession, table: &str) -> io::Result<u64> {
-    let answer = session.run(&format!("SELECT count(*) FROM {table}")).await?;
-    Ok(answer.and_then(|answer| answer.parse().ok()).unwrap_or_default())
+    let result = session.run(&format!("SELECT count(*) FROM {table}")).await?;
+    Ok(result.and_then(|answer| answer.parse().ok()).unwrap_or_default())
 }

@@ -1,51 +1,51 @@
-//! What a race came to.
+//! The results of `untorn bench race`, and their text tables.
 
 use serde::Serialize;
 use std::fmt::Write;
 
-/// One competitor's drain of one history.
+/// The result of one competitor draining one workload.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Drain {
     pub point: &'static str,
     pub competitor: &'static str,
-    /// Transactions of the history.
+    /// Transactions in the workload.
     pub transactions: u64,
-    /// Rows that it changes.
+    /// Rows that the workload changes.
     pub rows: u64,
-    /// From the start of the competitor to its last transaction being visible.
+    /// Seconds from the competitor's start until its last transaction is visible.
     pub seconds: f64,
     pub transactions_per_second: f64,
     pub rows_per_second: f64,
-    /// CPU seconds of everything on the replica's side, untorn included, for a million rows.
+    /// CPU seconds per million rows of all processes on the replica side, including untorn.
     pub cpu_seconds_per_million_rows: f64,
-    /// The most own memory that the applying processes had, together.
+    /// The peak combined private memory of the applying processes.
     pub peak_memory_bytes: u64,
-    /// Whether the replica's rows are the source's, by count and hash. A time counts only then.
+    /// Whether the replica's rows match the source's by count and hash. The timing is valid only if they do.
     pub equal: bool,
-    /// How many times as fast as PostgreSQL's subscription with the same `synchronous_commit`; none for that itself.
+    /// Throughput as a multiple of the native subscription's with the same `synchronous_commit`. `None` for the subscription itself.
     pub times_native: Option<f64>,
-    /// How fast, as a part of what the source sends to somebody who applies nothing.
+    /// Throughput as a fraction of the rate at which the source streams to a client that applies nothing.
     pub times_source: f64,
 }
 
-/// How long commits at the source took to be visible at the replica.
+/// How long commits at the source took to become visible at the replica.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Latency {
-    /// `latency`.
+    /// Always `latency`.
     pub point: &'static str,
     pub competitor: &'static str,
-    /// The load: half of what this competitor drained, or half of what PostgreSQL's subscription did.
+    /// The load: half of this competitor's throughput, or half of the native subscription's.
     pub rows_per_second: u64,
-    /// Commits that were watched.
+    /// The number of probe commits.
     pub commits: u64,
-    /// Milliseconds from the answer to a commit until it was seen: the median.
+    /// The median time in milliseconds from a commit's acknowledgment until it was visible.
     pub p50_ms: f64,
     /// The 99th percentile.
     pub p99_ms: f64,
     pub max_ms: f64,
 }
 
-/// A table of latencies; empty without any.
+/// Formats latencies as a table. Returns an empty string if there are none.
 #[must_use]
 pub fn latency_table(latencies: &[Latency]) -> String {
     let mut out = String::new();
@@ -65,7 +65,7 @@ pub fn latency_table(latencies: &[Latency]) -> String {
     out
 }
 
-/// A table of drains.
+/// Formats drain results as a table.
 #[must_use]
 pub fn table(drains: &[Drain]) -> String {
     let mut out = format!(

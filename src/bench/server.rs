@@ -1,4 +1,4 @@
-//! PostgreSQL servers of a measurement, each in a folder of its own.
+//! PostgreSQL servers for benchmarks, each in a separate directory.
 
 use std::io;
 use std::net::TcpListener;
@@ -9,10 +9,10 @@ use std::time::Duration;
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
 /// How long a server may take to start.
-const START: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What a server needs to be a source, and to be left alone.
-pub const PUBLISHER: [&str; 6] = [
+/// Settings that make a server a source, and keep background work from disturbing the measurement.
+pub const PUBLISHER_SETTINGS: [&str; 6] = [
     "wal_level=logical",
     "max_replication_slots=20",
     "max_wal_senders=20",
@@ -27,10 +27,10 @@ pub struct BenchServer {
     process: Child,
 }
 
-/// Who runs servers: PostgreSQL refuses root, which becomes its package's user.
-pub(super) fn as_server(mut command: Command) -> io::Result<Command> {
-    let id = |what: &str, user: &[&str]| -> io::Result<u32> {
-        let output = Command::new("id").arg(what).args(user).output()?;
+/// Prepares `command` to run as the server's user. PostgreSQL refuses to run as root, so root switches to `postgres`.
+pub(super) fn as_server_user(mut command: Command) -> io::Result<Command> {
+    let id = |flag: &str, user: &[&str]| -> io::Result<u32> {
+        let output = Command::new("id").arg(flag).args(user).output()?;
         String::from_utf8_lossy(&output.stdout).trim().parse().map_err(io::Error::other)
     };
     if id("-u", &[])? == 0 {
@@ -41,31 +41,31 @@ pub(super) fn as_server(mut command: Command) -> io::Result<Command> {
 }
 
 impl BenchServer {
-    /// Makes a cluster in a folder and starts it.
+    /// Creates a cluster in `dir` and starts it.
     ///
     /// # Errors
-    /// A program is missing or fails.
-    pub async fn start(programs: &Path, folder: &Path, settings: &[&str]) -> io::Result<Self> {
-        std::fs::create_dir_all(folder)?;
-        let given = Command::new("chown").arg("postgres").arg(folder).stderr(Stdio::null()).status();
-        given.ok();
-        let data = folder.join("data");
-        let mut initdb = as_server(Command::new(programs.join("initdb")))?;
+    /// Fails if a PostgreSQL program is missing or fails.
+    pub async fn start(pg_bin: &Path, dir: &Path, settings: &[&str]) -> io::Result<Self> {
+        std::fs::create_dir_all(dir)?;
+        let chown = Command::new("chown").arg("postgres").arg(dir).stderr(Stdio::null()).status();
+        chown.ok();
+        let data = dir.join("data");
+        let mut initdb = as_server_user(Command::new(pg_bin.join("initdb")))?;
         initdb.arg("-D").arg(&data).args(["-U", "postgres", "-A", "trust", "-N", "-E", "UTF8", "--locale=C"]);
-        let made = initdb.status().map_err(|error| {
-            io::Error::other(format!("{}: {error}; name PostgreSQL's programs with --pg-bin", programs.display()))
+        let status = initdb.status().map_err(|error| {
+            io::Error::other(format!("{}: {error}; name PostgreSQL's programs with --pg-bin", pg_bin.display()))
         })?;
-        if !made.success() {
-            return Err(io::Error::other(format!("initdb in {}: {made}", data.display())));
+        if !status.success() {
+            return Err(io::Error::other(format!("initdb in {}: {status}", data.display())));
         }
         let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
-        let mut command = as_server(Command::new(programs.join("postgres")))?;
-        command.arg("-D").arg(&data).args(["-p", &port.to_string(), "-h", "127.0.0.1", "-k"]).arg(folder);
+        let mut command = as_server_user(Command::new(pg_bin.join("postgres")))?;
+        command.arg("-D").arg(&data).args(["-p", &port.to_string(), "-h", "127.0.0.1", "-k"]).arg(dir);
         for setting in settings {
             command.args(["-c", setting]);
         }
         let server = Self { port, process: command.spawn()? };
-        let deadline = tokio::time::Instant::now() + START;
+        let deadline = tokio::time::Instant::now() + START_TIMEOUT;
         while let Err(error) = server.connect("postgres").await {
             if tokio::time::Instant::now() > deadline {
                 return Err(io::Error::other(format!("{} does not start: {error}", data.display())));
@@ -86,16 +86,13 @@ impl BenchServer {
         format!("postgres://postgres@127.0.0.1:{}/{database}?sslmode=disable", self.port)
     }
 
-    /// The same as libpq's words, for a subscription.
+    /// The libpq keyword/value connection string of a database, for a subscription.
     #[must_use]
-    pub fn words(&self, database: &str) -> String {
+    pub fn conninfo(&self, database: &str) -> String {
         format!("host=127.0.0.1 port={} user=postgres dbname={database}", self.port)
     }
 
-    /// A session.
-    ///
-    /// # Errors
-    /// What the server said.
+    /// Opens a session.
     pub async fn connect(&self, database: &str) -> io::Result<BenchSession> {
         let (client, connection) =
             tokio_postgres::connect(&self.url(database), NoTls).await.map_err(io::Error::other)?;
@@ -106,29 +103,26 @@ impl BenchServer {
 
 impl Drop for BenchServer {
     fn drop(&mut self) {
-        // Immediate shutdown reaches every process of the server; a killed one would leave them behind.
+        // Request an immediate shutdown, which stops all of the server's processes. SIGKILL would leave its children running.
         Command::new("kill").arg("-QUIT").arg(self.process.id().to_string()).status().ok();
         self.process.wait().ok();
     }
 }
 
-/// A session at a server.
+/// A session on a server.
 pub struct BenchSession {
     client: Client,
     connection: tokio::task::JoinHandle<Option<()>>,
 }
 
 impl BenchSession {
-    /// Runs statements and answers the first column of the last row.
-    ///
-    /// # Errors
-    /// What the server said.
+    /// Runs statements and returns the first column of the last row.
     pub async fn run(&self, sql: &str) -> io::Result<Option<String>> {
-        let answers = self.client.simple_query(sql).await.map_err(|error| {
-            let said = error.as_db_error().map_or_else(|| error.to_string(), ToString::to_string);
-            io::Error::other(format!("{said}: {}", sql.chars().take(200).collect::<String>()))
+        let messages = self.client.simple_query(sql).await.map_err(|error| {
+            let reason = error.as_db_error().map_or_else(|| error.to_string(), ToString::to_string);
+            io::Error::other(format!("{reason}: {}", sql.chars().take(200).collect::<String>()))
         })?;
-        Ok(answers.iter().rev().find_map(|answer| match answer {
+        Ok(messages.iter().rev().find_map(|message| match message {
             SimpleQueryMessage::Row(row) => row.try_get(0).ok().flatten().map(str::to_owned),
             _ => None,
         }))
@@ -136,10 +130,7 @@ impl BenchSession {
 }
 
 impl BenchSession {
-    /// The server's version, as `server_version_num` says it.
-    ///
-    /// # Errors
-    /// What the server said.
+    /// Returns the server's `server_version_num`.
     pub async fn version(&self) -> io::Result<u32> {
         let version = self.run("SHOW server_version_num").await?;
         version.and_then(|version| version.parse().ok()).ok_or_else(|| io::Error::other("a server without a version"))
@@ -152,10 +143,10 @@ impl Drop for BenchSession {
     }
 }
 
-/// A folder that is removed with everything in it.
-pub struct Folder(pub PathBuf);
+/// A directory that is removed recursively on drop.
+pub struct ScratchDir(pub PathBuf);
 
-impl Drop for Folder {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
         std::fs::remove_dir_all(&self.0).ok();
     }

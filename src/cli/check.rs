@@ -5,55 +5,54 @@ mod ports;
 mod shared_log;
 
 use super::components::tablet_names;
-use super::data_dir::{self, Holder};
+use super::data_dir::{self, DataDirOwner};
 use super::{CheckArgs, CommandError, Format};
-use crate::admin::connect::{self, ServerAnswers};
+use crate::admin::connect::{self, ConnectReport};
 use crate::config::{
-    self, Configuration, ConsoleConfig, DaemonConfig, Faults, LeaderConfig, ReplicaConfig, SourceConfig,
+    self, Configuration, ConsoleConfig, DaemonConfig, ConfigErrors, LeaderConfig, ReplicaConfig, SourceConfig,
 };
 use crate::coordinator::Coordinator;
 use crate::txn_log::EngineConfig;
-use log::Unread;
+use log::LogReadError;
 use serde::Serialize;
 use std::io::Write;
 use std::path::Path;
 
-/// What was found, as JSON.
+/// The JSON output.
 #[derive(Serialize)]
 struct CheckReport<'a> {
     ok: bool,
-    faults: &'a Faults,
-    warnings: &'a Faults,
+    faults: &'a ConfigErrors,
+    warnings: &'a ConfigErrors,
     servers: &'a [String],
-    /// The daemon of this configuration that runs; null where none does.
+    /// A description of the daemon that is running with this configuration, or null if there is none.
     runs: Option<&'a str>,
-    /// What the configuration describes; null where it cannot be read.
+    /// A summary of the configuration, or null if it cannot be read.
     summary: Option<&'a str>,
 }
 
-/// What `run` would meet on this machine.
+/// What `run` would encounter on this machine.
 #[derive(Default)]
-struct Found {
-    faults: Faults,
-    warnings: Faults,
-    /// The daemon of this configuration that runs.
-    runs: Option<String>,
-    /// What the log knows; `None` where it is in use, kept elsewhere, or cannot be read.
+struct CheckFindings {
+    errors: ConfigErrors,
+    warnings: ConfigErrors,
+    /// A description of the daemon that is running with this configuration, if any.
+    running_daemon: Option<String>,
+    /// The state of the transaction log. `None` if the log is in use, stored elsewhere, or unreadable.
     log: Option<Coordinator>,
 }
 
-/// Checks a configuration, the data folder and the ports, and with `--connect` the servers that it names; prints what it
-/// describes. Nothing is changed.
+/// Checks a configuration, the data directory, the ports and, with `--connect`, the configured servers. Prints a summary of the configuration. Changes nothing.
 ///
 /// # Errors
-/// [`CommandError::Configuration`] with every fault; the report as JSON is then on `out` all the same.
+/// [`CommandError::Configuration`] with every error. The JSON report is still written to `out`.
 pub async fn check(args: &CheckArgs, out: &mut (impl Write + Send)) -> Result<(), CommandError> {
-    let mut found = Found::default();
+    let mut findings = CheckFindings::default();
     let (mut servers, mut summary) = (Vec::new(), None);
     match Configuration::load(&args.config, &config::process_vars()) {
         Ok(configuration) => {
-            found.look(&configuration, args.connect).await;
-            Box::pin(found.look_at_shared_log(&configuration, args.connect)).await;
+            findings.check_local(&configuration, args.connect).await;
+            Box::pin(findings.check_shared_log(&configuration, args.connect)).await;
             summary = Some(match &configuration {
                 Configuration::Daemon(config) => self::summary(config),
                 Configuration::TabletServer(config) => {
@@ -63,16 +62,16 @@ pub async fn check(args: &CheckArgs, out: &mut (impl Write + Send)) -> Result<()
             if let Configuration::Daemon(config) = &configuration
                 && args.connect
             {
-                let ServerAnswers { faults, warnings, servers: answered } =
-                    connect::ask(config, found.log.as_ref()).await;
-                found.faults.extend(faults);
-                found.warnings.extend(warnings);
-                servers = answered;
+                let ConnectReport { faults, warnings, servers: summaries } =
+                    connect::check_servers(config, findings.log.as_ref()).await;
+                findings.errors.extend(faults);
+                findings.warnings.extend(warnings);
+                servers = summaries;
             }
         }
-        Err(faults) => found.faults = faults,
+        Err(faults) => findings.errors = faults,
     }
-    let Found { faults, warnings, runs, .. } = found;
+    let CheckFindings { errors: faults, warnings, running_daemon: runs, .. } = findings;
     let ok = faults.list().is_empty();
     match args.format {
         Format::Json => {
@@ -94,99 +93,99 @@ pub async fn check(args: &CheckArgs, out: &mut (impl Write + Send)) -> Result<()
     Ok(faults.or(())?)
 }
 
-impl Found {
-    /// Looks at the folder, the ports and the log.
-    async fn look(&mut self, configuration: &Configuration, connect: bool) {
+impl CheckFindings {
+    /// Checks the data directory, the ports and the transaction log.
+    async fn check_local(&mut self, configuration: &Configuration, connect: bool) {
         let data_dir = match configuration {
             Configuration::Daemon(config) => &config.data_dir,
             Configuration::TabletServer(config) => &config.data_dir,
         };
-        let unusable = data_dir::unusable(data_dir);
-        if let Some(free) = data_dir::little_space(data_dir) {
-            let what = format!("the disk of {} has only {} MiB free", shown(data_dir), free >> 20);
-            // No fault: the reserve may let it recover, and a service that checks before it starts must get that far.
+        let unusable = data_dir::unusable_reason(data_dir);
+        if let Some(free) = data_dir::low_free_space(data_dir) {
+            let what = format!("the disk of {} has only {} MiB free", display_path(data_dir), free >> 20);
+            // Only a warning: the reserve file may allow recovery, so a service that runs this check before starting must still start.
             self.warnings.push("data_dir", what, "free some space: untorn stops when the disk is full");
         }
-        let holder = Holder::of(data_dir);
-        let is_known = ports::look(configuration, holder.as_ref(), &mut self.faults);
-        match (holder, unusable) {
-            (Some(holder), _) if is_known => self.runs = Some(format!("untorn runs with this data folder{holder}")),
-            (Some(holder), _) if needs_all(configuration) => {
-                let what = format!("{} is in use by untorn{holder}, which listens on other ports", shown(data_dir));
-                self.faults.push("data_dir", what, "stop it, or name another folder");
+        let owner = DataDirOwner::of(data_dir);
+        let is_running = ports::check(configuration, owner.as_ref(), &mut self.errors);
+        match (owner, unusable) {
+            (Some(owner), _) if is_running => self.running_daemon = Some(format!("untorn runs with this data folder{owner}")),
+            (Some(owner), _) if needs_exclusive_dir(configuration) => {
+                let what = format!("{} is in use by untorn{owner}, which listens on other ports", display_path(data_dir));
+                self.errors.push("data_dir", what, "stop it, or name another folder");
             }
             (Some(_), _) => {}
-            // Whoever checks a file need not be the user who runs untorn.
+            // The user who checks a file need not be the one who runs untorn.
             (None, Some(what)) if !connect && data_dir::needs_other_user(data_dir) => {
-                self.warnings.push("data_dir", what, data_dir::MAKE_IT);
+                self.warnings.push("data_dir", what, data_dir::CREATE_DIR_REMEDY);
             }
-            (None, Some(what)) => self.faults.push("data_dir", what, data_dir::MAKE_IT),
+            (None, Some(what)) => self.errors.push("data_dir", what, data_dir::CREATE_DIR_REMEDY),
             (None, None) => {
                 if let Configuration::Daemon(config) = configuration {
-                    self.look_at_log(config).await;
+                    self.check_log(config).await;
                 }
             }
         }
         if let Configuration::Daemon(config) = configuration
-            && matches!((&config.source, &config.leader), (SourceConfig::None, LeaderConfig::Here { listen: None, .. }))
+            && matches!((&config.source, &config.leader), (SourceConfig::None, LeaderConfig::InProcess { listen: None, .. }))
         {
-            let add = "name the servers in [source], each in a [[source.servers]] of its own, unless it is for tables of one's own alone";
-            self.warnings.push("source", "names no server, so nothing is replicated", add);
+            let remedy = "name the servers in [source], each in a [[source.servers]] of its own, unless it is for tables of one's own alone";
+            self.warnings.push("source", "names no server, so nothing is replicated", remedy);
         }
     }
 
     fn take_log(&mut self, config: &DaemonConfig, log: Coordinator) {
-        for misfit in log.misfits(&tablet_names(config)) {
-            self.faults.push("replica", misfit, super::run::BEGIN_ANEW);
+        for mismatch in log.config_mismatches(&tablet_names(config)) {
+            self.errors.push("replica", mismatch, super::run::REINITIALIZE_REMEDY);
         }
         self.log = Some(log);
     }
 
-    /// Its server is asked like every other, and always where this might be a second daemon that cannot be.
-    async fn look_at_shared_log(&mut self, configuration: &Configuration, connect: bool) {
+    /// Checks a shared transaction log. Like any other server, its server is contacted with `--connect`. It is also contacted whenever the replica allows only one daemon, because this might be a second one.
+    async fn check_shared_log(&mut self, configuration: &Configuration, connect: bool) {
         let Configuration::Daemon(config) = configuration else { return };
-        let LeaderConfig::Here { log: log @ EngineConfig::Shared(_), .. } = &config.leader else { return };
+        let LeaderConfig::InProcess { log: log @ EngineConfig::Shared(_), .. } = &config.leader else { return };
         if !connect && matches!(config.replica, ReplicaConfig::Grpc(_)) {
             return;
         }
-        match shared_log::read(config, log, self.runs.is_some()).await {
+        match shared_log::read(config, log, self.running_daemon.is_some()).await {
             Ok(log) => log.into_iter().for_each(|log| self.take_log(config, log)),
-            Err(faults) => self.faults.extend(faults),
+            Err(faults) => self.errors.extend(faults),
         }
-        // A leader moves the slots beyond what was read here.
+        // A leader advances the slots past the state that was read here.
         self.log.take_if(|log| !log.state().streams.is_empty());
     }
 
-    async fn look_at_log(&mut self, config: &DaemonConfig) {
-        let LeaderConfig::Here { log, .. } = &config.leader else { return };
+    async fn check_log(&mut self, config: &DaemonConfig) {
+        let LeaderConfig::InProcess { log, .. } = &config.leader else { return };
         if log.is_shared() {
             return;
         }
         match log::read(config, log).await {
             Ok(log) => self.take_log(config, log),
-            Err(Unread::Fault(what)) => {
+            Err(LogReadError::Unreadable(what)) => {
                 let remedy = "run the untorn that wrote it, or restore the folder";
-                self.faults.push("data_dir", what, remedy);
+                self.errors.push("data_dir", what, remedy);
             }
-            Err(Unread::NoCopy(what)) => {
+            Err(LogReadError::CopyFailed(what)) => {
                 self.warnings.push("data_dir", what, "free some space for temporary files, and check again");
             }
         }
     }
 }
 
-/// Whether two processes cannot share the data folder.
-fn needs_all(configuration: &Configuration) -> bool {
+/// Whether the process needs the data directory to itself.
+fn needs_exclusive_dir(configuration: &Configuration) -> bool {
     let Configuration::Daemon(config) = configuration else { return true };
-    let log = matches!(&config.leader, LeaderConfig::Here { log: EngineConfig::Sled { .. }, .. });
-    log || !matches!(config.replica, ReplicaConfig::Grpc(_))
+    let has_sled_log = matches!(&config.leader, LeaderConfig::InProcess { log: EngineConfig::Sled { .. }, .. });
+    has_sled_log || !matches!(config.replica, ReplicaConfig::Grpc(_))
 }
 
-fn shown(path: &Path) -> String {
+fn display_path(path: &Path) -> String {
     data_dir::absolute(path).display().to_string()
 }
 
-/// What a configuration describes, in one line.
+/// Summarizes a configuration in one line.
 fn summary(config: &DaemonConfig) -> String {
     let replica = match &config.replica {
         ReplicaConfig::Embedded { tablet_count } => format!("{tablet_count} embedded tablets"),
@@ -194,8 +193,8 @@ fn summary(config: &DaemonConfig) -> String {
         ReplicaConfig::Grpc(tablets) => format!("{} tablets at tablet servers", tablets.len()),
     };
     let leader = match &config.leader {
-        LeaderConfig::Here { .. } => "the transaction leader is here".to_owned(),
-        LeaderConfig::At { urls, .. } => format!("the transaction leader is at {}", urls.join(" or ")),
+        LeaderConfig::InProcess { .. } => "the transaction leader is here".to_owned(),
+        LeaderConfig::Remote { urls, .. } => format!("the transaction leader is at {}", urls.join(" or ")),
     };
     let (streams, pulled) = (config.source.names().len(), config.poll.len());
     let console = config.console.iter().flat_map(ConsoleConfig::addresses);

@@ -1,4 +1,4 @@
-//! What the program says of itself: a sample configuration, completions and the manual page.
+//! The program's self-documentation: a sample configuration, shell completions and the manual page.
 
 use super::Cli;
 use clap::CommandFactory;
@@ -14,7 +14,7 @@ pub(super) fn completions(shell: Shell, out: &mut impl Write) -> io::Result<()> 
     out.write_all(&script)
 }
 
-/// One page with every command.
+/// Writes one manual page that covers every command.
 pub(super) fn manual(out: &mut impl Write) -> io::Result<()> {
     let mut cli = Cli::command();
     cli.build();
@@ -29,7 +29,7 @@ pub(super) fn manual(out: &mut impl Write) -> io::Result<()> {
         let mut command = command.clone();
         let help = command.render_long_help().to_string();
         writeln!(out, ".SS untorn {}\n.nf", command.get_name())?;
-        // A line that begins with a dot would be an instruction.
+        // In roff, a line that begins with a dot would be a request.
         help.lines().try_for_each(|line| writeln!(out, "\\&{}", line.replace('\\', "\\e").replace('-', "\\-")))?;
         writeln!(out, ".fi")?;
     }

@@ -1,4 +1,4 @@
-//! What an applier is made of, from the configuration.
+//! Builds an applier's components from the configuration.
 
 use super::CommandError;
 use super::data_dir::absolute;
@@ -15,7 +15,7 @@ use crate::postgres::Target;
 use crate::record::Key;
 use crate::source::Source;
 use crate::source::postgres::{GidPattern, GidWatch, PostgresSource, SourceOptions};
-use crate::standby::{Candidacy, Profile};
+use crate::standby::{CandidateConfig, Profile};
 use crate::tablet::engine::{TabletOptions, Worker};
 use crate::tablet::grpc::GrpcTablet;
 use crate::tablet::postgres::servers::Servers;
@@ -27,29 +27,29 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// `spawn` runs a storage worker on a thread of its own.
+/// Builds the components of an applier. `spawn` runs a storage worker on its own thread.
 pub(super) fn components(
     config: &DaemonConfig,
     keys: &mut Keyring,
     spawn: &impl Fn(Worker) -> io::Result<()>,
 ) -> Result<Components, CommandError> {
     let tablets = tablets(config, keys, spawn)?;
-    around(config, tablets, leadership(config, keys)?, keys)
+    assemble(config, tablets, leadership(config, keys)?, keys)
 }
 
-/// The same for a daemon on a shared log, which makes an applier for each of its terms.
+/// Like `components`, but for a daemon on a shared transaction log, which builds a new applier for each term as leader.
 pub(super) fn candidacy(
     config: &DaemonConfig,
     log: &EngineConfig,
     keys: &mut Keyring,
     spawn: &impl Fn(Worker) -> io::Result<()>,
-) -> Result<Candidacy, CommandError> {
+) -> Result<CandidateConfig, CommandError> {
     let tablets = tablets(config, keys, spawn)?;
-    let kept = (config.clone(), tablets.clone());
+    let captured = (config.clone(), tablets.clone());
     let components = move |leadership| {
-        around(&kept.0, kept.1.clone(), leadership, &mut Keyring::default()).map_err(|error| error.to_string())
+        assemble(&captured.0, captured.1.clone(), leadership, &mut Keyring::default()).map_err(|error| error.to_string())
     };
-    Ok(Candidacy {
+    Ok(CandidateConfig {
         profile: Profile::new(&absolute(&config.data_dir), config.admin.address),
         log: log.clone(),
         settings: settings(config),
@@ -59,7 +59,7 @@ pub(super) fn candidacy(
     })
 }
 
-fn around(
+fn assemble(
     config: &DaemonConfig,
     tablets: Tablets,
     leadership: Leadership,
@@ -78,17 +78,17 @@ fn around(
 
 fn leadership(config: &DaemonConfig, keys: &mut Keyring) -> Result<Leadership, CommandError> {
     Ok(match &config.leader {
-        LeaderConfig::Here { log, .. } => Leadership::Here { log: log_engine(log)?, settings: settings(config) },
-        LeaderConfig::At { urls, tls } => {
+        LeaderConfig::InProcess { log, .. } => Leadership::Local { log: log_engine(log)?, settings: settings(config) },
+        LeaderConfig::Remote { urls, tls } => {
             let mut addresses = urls.iter().map(|url| address(url, tls.as_ref(), keys));
             let first = addresses.next().ok_or_else(|| CommandError::of("leader.url names no leader"))??;
             let leader = GrpcLeader::among(first, addresses.collect::<Result<_, _>>()?).map_err(CommandError::of)?;
-            Leadership::Elsewhere(Arc::new(leader))
+            Leadership::Remote(Arc::new(leader))
         }
     })
 }
 
-/// A server's address, with the certificates to reach it.
+/// Returns a server's address with its TLS keys.
 fn address(url: &str, tls: Option<&ClientFiles>, keys: &mut Keyring) -> Result<Address, CommandError> {
     let loaded = tls.map(|files| keys.client(files.clone())).transpose();
     Ok(Address::new(url, loaded.map_err(CommandError::of)?))
@@ -101,15 +101,15 @@ fn copy_options(config: &DaemonConfig) -> CopyOptions {
     }
 }
 
-/// How the log of this configuration is folded.
+/// Returns the coordinator settings with which this configuration's transaction log is replayed.
 pub(super) fn settings(config: &DaemonConfig) -> Settings {
     let clock_skew_micros = match &config.source {
         SourceConfig::Postgres(source) => u64::try_from(source.clock_skew.as_micros()).unwrap_or(u64::MAX),
         _ => 0,
     };
     let read_directly = matches!(config.replica, ReplicaConfig::Postgres(_));
-    // Whoever pulls for it elsewhere has one, and it must be of this log's kind.
-    let pulls_itself = matches!(config.leader, LeaderConfig::Here { listen: None, .. });
+    // With a leader listener, a remote puller may have a source, and that source must be of this transaction log's kind.
+    let pulls_itself = matches!(config.leader, LeaderConfig::InProcess { listen: None, .. });
     let is_without_source = pulls_itself && matches!(config.source, SourceConfig::None);
     Settings {
         commit_order: config.commit_order(),
@@ -128,7 +128,7 @@ pub(super) fn log_engine(log: &EngineConfig) -> Result<Box<dyn TransactionLog>, 
     txn_log::engine(log.clone()).map_err(|error| CommandError::Failed(format!("the transaction log: {error}")))
 }
 
-/// The replica tablets as the log's map has them: their names, and the first key of each where it is cut by ranges.
+/// Returns the replica tablets as they appear in the transaction log's map: each one's name and, if they are partitioned by range, its first key.
 pub(super) fn tablet_names(config: &DaemonConfig) -> Vec<(String, Option<Vec<u8>>)> {
     match &config.replica {
         ReplicaConfig::Embedded { tablet_count } => {
@@ -156,7 +156,7 @@ pub(super) fn tablets(
     spawn: &impl Fn(Worker) -> io::Result<()>,
 ) -> Result<Tablets, CommandError> {
     match &config.replica {
-        // A process that only pulls has no tablets of its own: an embedded replica lives where the leader does.
+        // A process that only pulls has no tablets: an embedded replica is in the leader's process.
         ReplicaConfig::Embedded { .. } => {
             let names: Vec<_> = tablet_names(config).into_iter().map(|(name, _)| name).collect();
             let named: Vec<&str> = names.iter().map(String::as_str).collect();
@@ -188,13 +188,13 @@ pub(super) fn tablets(
     }
 }
 
-/// For tablets that keep versions so long, and may be a next replica's source.
-pub(super) fn tablet_options(history_kept: Duration, read_cache: u64) -> TabletOptions {
+/// Returns the options for tablets that retain versions for `history_retention` and may be the source of a downstream replica.
+pub(super) fn tablet_options(history_retention: Duration, read_cache: u64) -> TabletOptions {
     let history = Some(rand::rngs::SmallRng::from_os_rng().next_u64());
-    TabletOptions { history, keep_age: Some(history_kept), read_cache, ..TabletOptions::default() }
+    TabletOptions { history, keep_age: Some(history_retention), read_cache, ..TabletOptions::default() }
 }
 
-/// PostgreSQL servers as the one replica tablet; what they are to apply is staged in the data folder.
+/// Builds the single replica tablet that stands for the PostgreSQL replica servers. The writes to apply are staged in the data directory.
 fn postgres_replica(
     config: &DaemonConfig,
     replica: &PostgresReplicaConfig,
@@ -238,12 +238,12 @@ fn sources(config: &DaemonConfig, keys: &mut Keyring) -> Result<Vec<Arc<dyn Sour
     }
 }
 
-/// The source tablets of a PostgreSQL source.
+/// Builds the source tablets of a PostgreSQL source.
 pub(super) fn postgres(source: &PostgresSourceConfig) -> Result<Vec<PostgresSource>, CommandError> {
     let gids = source.gid_pattern.as_deref().map_or_else(|| Ok(GidPattern::default()), GidPattern::parse);
     let gids = gids.map_err(|error| CommandError::Failed(format!("source.gid_pattern: {error}")))?;
     let gid_watch = GidWatch::default();
-    let one = |tablet: &crate::config::PostgresTabletConfig| {
+    let build = |tablet: &crate::config::PostgresTabletConfig| {
         let options = SourceOptions {
             name: tablet.name.clone(),
             url: tablet.url.expose().to_owned(),
@@ -257,5 +257,5 @@ pub(super) fn postgres(source: &PostgresSourceConfig) -> Result<Vec<PostgresSour
         };
         PostgresSource::new(options).map_err(CommandError::Failed)
     };
-    source.tablets.iter().map(one).collect()
+    source.tablets.iter().map(build).collect()
 }

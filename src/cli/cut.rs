@@ -1,4 +1,4 @@
-//! `untorn cut`: keeps what restores all source servers to one moment.
+//! `untorn cut`: saves what is needed to restore all source servers to the same point in time.
 
 mod files;
 
@@ -16,19 +16,19 @@ use std::time::Duration;
 /// `untorn cut`.
 #[derive(Args, Debug)]
 pub struct CutArgs {
-    /// Where cuts are kept, each in a folder that is named after its time
+    /// Where to save cuts, each in a subdirectory named after its time
     #[arg(long, value_name = "DIR", default_value = "untorn-cuts")]
     pub dir: PathBuf,
-    /// Give up after this time, as in 30s or 5m, and exit with 1
+    /// Exit with 1 after this time, such as 30s or 5m
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = duration)]
     pub timeout: Duration,
-    /// Do not wait for the servers' archivers, because another program keeps the WAL
+    /// Do not wait for the servers' archivers; use this if another program archives the WAL
     #[arg(long)]
     pub no_archive_wait: bool,
-    /// Where the daemon is.
+    /// The connection to the daemon.
     #[command(flatten)]
     pub admin: AdminArgs,
-    /// Lines, or one JSON object
+    /// Output format: text, or one JSON object
     #[arg(long, value_enum, default_value = "text")]
     pub format: Format,
 }
@@ -46,7 +46,7 @@ pub(super) async fn cut(args: &CutArgs, out: &mut (impl Write + Send)) -> Result
     let time = iso(cut.time_micros);
     let mut summary = files::summary(&time, !args.no_archive_wait, &cut.servers);
     summary["partial"] = cut.partial.clone().into();
-    let mut kept = vec![("cut.json".to_owned(), format!("{summary:#}\n"))];
+    let mut contents = vec![("cut.json".to_owned(), format!("{summary:#}\n"))];
     for server in &cut.servers {
         if server.name.contains(std::path::is_separator) {
             return Err(CommandError::Failed(format!(
@@ -54,17 +54,17 @@ pub(super) async fn cut(args: &CutArgs, out: &mut (impl Write + Send)) -> Result
                 server.name
             )));
         }
-        kept.push((format!("{}.conf", server.name), files::settings(&time, server)));
-        kept.push((format!("{}.sql", server.name), files::script(&time, server)));
+        contents.push((format!("{}.conf", server.name), files::settings(&time, server)));
+        contents.push((format!("{}.sql", server.name), files::script(&time, server)));
     }
-    // scp and some file systems take no colons.
-    let folder = keep(&args.dir, &time.replace(':', ""), &kept).map_err(unwritable)?;
+    // scp and some file systems do not accept colons in names.
+    let cut_dir = write_dir(&args.dir, &time.replace(':', ""), &contents).map_err(unwritable)?;
     if args.format == Format::Json {
-        summary["dir"] = folder.to_string_lossy().into();
+        summary["dir"] = cut_dir.to_string_lossy().into();
         return Ok(writeln!(out, "{summary}")?);
     }
     let wal = if args.no_archive_wait { "may not be archived yet" } else { "is archived" };
-    writeln!(out, "cut kept in {}; its WAL {wal}", folder.display())?;
+    writeln!(out, "cut kept in {}; its WAL {wal}", cut_dir.display())?;
     for ServerCut { name, position, timeline, commit, .. } in &cut.servers {
         let (position, commit) = (lsn(*position), commit.len());
         writeln!(
@@ -78,15 +78,15 @@ pub(super) async fn cut(args: &CutArgs, out: &mut (impl Write + Send)) -> Result
     Ok(())
 }
 
-/// Always of one length, so that folders sort by time.
+/// Formats a time in ISO 8601 with a fixed length, so that directories sort by time.
 fn iso(micros: u64) -> String {
     let fraction = micros % 1_000_000;
     format!("{}.{fraction:06}Z", timestamp::utc(micros - fraction).trim_end_matches(" UTC").replace(' ', "T"))
 }
 
-/// Writes a folder durably. It has its name only once it is complete.
-fn keep(dir: &Path, name: &str, files: &[(String, String)]) -> io::Result<PathBuf> {
-    let (partial, folder) = (dir.join(format!(".{name}")), dir.join(name));
+/// Writes a directory of files durably. It gets its final name only once it is complete.
+fn write_dir(dir: &Path, name: &str, files: &[(String, String)]) -> io::Result<PathBuf> {
+    let (partial, complete) = (dir.join(format!(".{name}")), dir.join(name));
     fs::create_dir(&partial)?;
     let write = || {
         for (name, text) in files {
@@ -95,9 +95,9 @@ fn keep(dir: &Path, name: &str, files: &[(String, String)]) -> io::Result<PathBu
             file.sync_all()?;
         }
         File::open(&partial)?.sync_all()?;
-        fs::rename(&partial, &folder)
+        fs::rename(&partial, &complete)
     };
     write().inspect_err(|_| drop(fs::remove_dir_all(&partial)))?;
     File::open(dir)?.sync_all()?;
-    Ok(folder)
+    Ok(complete)
 }

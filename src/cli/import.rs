@@ -1,4 +1,4 @@
-//! `untorn config`: the sample, or a configuration made from PgDog's.
+//! `untorn config`: prints the sample configuration, or one converted from PgDog's.
 
 use super::{CommandError, commands};
 use crate::config::pgdog;
@@ -12,10 +12,10 @@ pub struct ImportArgs {
     /// Print a configuration for the shards in PgDog's pgdog.toml instead
     #[arg(long, value_name = "FILE")]
     pub from: Option<PathBuf>,
-    /// PgDog's users [default: users.toml beside that file]
+    /// PgDog's users file [default: users.toml in the same directory]
     #[arg(long, value_name = "FILE", requires = "from")]
     pub users: Option<PathBuf>,
-    /// Which of PgDog's databases [default: the only sharded one]
+    /// The PgDog database to convert [default: the only sharded one]
     #[arg(long, value_name = "NAME", requires = "from")]
     pub database: Option<String>,
 }

@@ -1,13 +1,13 @@
-//! `untorn log`: reads the transaction log that a configuration names, without taking it over, or moves it.
+//! `untorn log`: reads the configured transaction log without taking it over, or moves it.
 
 mod copy;
 
 use super::components::{log_engine, settings};
 use super::{CommandError, ConfigArgs, Format};
-use crate::applier::{LogFold, RecoveryError};
+use crate::applier::{ReplayedLog, RecoveryError};
 use crate::config::{self, Configuration, LeaderConfig};
 use crate::coordinator::{Coordinator, Entry, Settings, invariants};
-use crate::limits::LOG_RACES;
+use crate::limits::LOG_RACE_ATTEMPTS;
 use crate::postgres::timestamp;
 use crate::txn_log::{EngineConfig, LogError, LogRecord, TransactionLog};
 use clap::{Args, Subcommand};
@@ -15,14 +15,14 @@ use serde_json::json;
 use std::io::Write;
 use std::path::Path;
 
-/// What to do with a transaction log.
+/// The operations on a transaction log.
 #[derive(Subcommand, Debug)]
 pub enum LogTool {
-    /// Print the entries behind the newest snapshot
+    /// Print the entries after the newest snapshot
     Dump(ReadLogArgs),
-    /// Fold the log and check every invariant; exit with 1 if one is broken
+    /// Replay the transaction log and check every invariant; exit with 1 if one is violated
     Verify(ReadLogArgs),
-    /// Move the log to another place, and seal the old one. If it is interrupted, run it again
+    /// Move the transaction log to a new location, and mark the old one as moved. If interrupted, run it again
     Copy(copy::CopyLogArgs),
 }
 
@@ -31,7 +31,7 @@ pub enum LogTool {
 pub struct ReadLogArgs {
     #[command(flatten)]
     config: ConfigArgs,
-    /// Lines, or one JSON object a line
+    /// Output format: text, or one JSON object per line
     #[arg(long, value_enum, default_value = "text")]
     format: Format,
 }
@@ -47,20 +47,20 @@ impl From<RecoveryError> for CommandError {
 
 const TRIMMED: &str = "the leader trimmed the log while it was read; run the command again";
 
-/// The log of a configuration file.
-struct NamedLog {
-    place: EngineConfig,
+/// The transaction log that a configuration file specifies.
+struct ConfiguredLog {
+    location: EngineConfig,
     engine: Box<dyn TransactionLog>,
     settings: Settings,
 }
 
-impl NamedLog {
+impl ConfiguredLog {
     fn of(file: &Path) -> Result<Self, CommandError> {
         Self::with_vars(file, &config::process_vars())
     }
 
-    /// A log's new place. The environment's keys of `[log]` describe the present one.
-    fn new_place(file: &Path) -> Result<Self, CommandError> {
+    /// Loads the destination of a move. Environment variables for `[log]` are ignored, because they describe the current location.
+    fn destination(file: &Path) -> Result<Self, CommandError> {
         let mut vars = config::process_vars();
         vars.retain(|name, _| !name.to_uppercase().starts_with("UNTORN__LOG__"));
         Self::with_vars(file, &vars)
@@ -69,8 +69,8 @@ impl NamedLog {
     fn with_vars(file: &Path, vars: &config::Vars) -> Result<Self, CommandError> {
         let config = Configuration::load(file, vars)?.daemon()?;
         match &config.leader {
-            LeaderConfig::Here { log, .. } if *log != EngineConfig::Memory => {
-                Ok(Self { place: log.clone(), engine: log_engine(log)?, settings: settings(&config) })
+            LeaderConfig::InProcess { log, .. } if *log != EngineConfig::Memory => {
+                Ok(Self { location: log.clone(), engine: log_engine(log)?, settings: settings(&config) })
             }
             _ => Err(CommandError::Failed(format!(
                 "{} names no stored log; use the leader's configuration",
@@ -79,32 +79,32 @@ impl NamedLog {
         }
     }
 
-    async fn fold(
+    async fn replay(
         &mut self,
-        each: impl FnMut(&LogRecord, &Entry, &Coordinator) -> Result<(), CommandError>,
-    ) -> Result<LogFold, CommandError> {
+        on_entry: impl FnMut(&LogRecord, &Entry, &Coordinator) -> Result<(), CommandError>,
+    ) -> Result<ReplayedLog, CommandError> {
         let opened = self.engine.inspect().await.map_err(CommandError::of)?;
         let opened = opened.ok_or_else(|| {
-            CommandError::Failed(format!("there is no log in {}; check [log] and data_dir", self.place))
+            CommandError::Failed(format!("there is no log in {}; check [log] and data_dir", self.location))
         })?;
-        let mut fold = LogFold::of_snapshot(self.engine.as_mut(), opened, &self.settings).await?;
-        fold.read_on(self.engine.as_mut(), each).await?;
-        Ok(fold)
+        let mut replay = ReplayedLog::from_snapshot(self.engine.as_mut(), opened, &self.settings).await?;
+        replay.replay_remaining(self.engine.as_mut(), on_entry).await?;
+        Ok(replay)
     }
 
-    /// The fold, if every invariant holds.
-    async fn verified(&mut self) -> Result<LogFold, CommandError> {
-        for _ in 1..LOG_RACES {
+    /// Replays the transaction log, and returns the result if every invariant holds.
+    async fn verified(&mut self) -> Result<ReplayedLog, CommandError> {
+        for _ in 1..LOG_RACE_ATTEMPTS {
             match self.verified_once().await {
-                Err(CommandError::Failed(why)) if why == TRIMMED => {}
-                answer => return answer,
+                Err(CommandError::Failed(message)) if message == TRIMMED => {}
+                result => return result,
             }
         }
         self.verified_once().await
     }
 
-    async fn verified_once(&mut self) -> Result<LogFold, CommandError> {
-        // Some invariants look at every transaction. They are checked as often as the entries' size pays for.
+    async fn verified_once(&mut self) -> Result<ReplayedLog, CommandError> {
+        // Some invariants examine every transaction. Check them only at intervals, so that their cost is proportional to the size of the entries.
         let mut bytes = 0;
         let check = |record: &LogRecord, entry: &Entry, coordinator: &Coordinator| {
             bytes += record.entry.len();
@@ -113,19 +113,19 @@ impl NamedLog {
                 (bytes, broken) = (0, invariants::all_broken(coordinator));
             }
             let owner = coordinator.state().epoch;
-            // An entry that creates the log is begun before its owner is named.
+            // The entry that creates the transaction log is started before its owner is set.
             if record.epoch != owner || entry.epoch > owner {
                 broken.push(format!("it was appended under epoch {}, and {} owns the log", record.epoch.0, owner.0));
             }
-            holds(coordinator, &broken)
+            require_invariants(coordinator, &broken)
         };
-        let fold = self.fold(check).await?;
-        holds(&fold.coordinator, &invariants::all_broken(&fold.coordinator))?;
-        Ok(fold)
+        let replay = self.replay(check).await?;
+        require_invariants(&replay.coordinator, &invariants::all_broken(&replay.coordinator))?;
+        Ok(replay)
     }
 }
 
-fn holds(coordinator: &Coordinator, broken: &[String]) -> Result<(), CommandError> {
+fn require_invariants(coordinator: &Coordinator, broken: &[String]) -> Result<(), CommandError> {
     if broken.is_empty() {
         return Ok(());
     }
@@ -139,11 +139,11 @@ pub(super) async fn log(tool: &LogTool, out: &mut impl Write) -> Result<(), Comm
     match tool {
         LogTool::Copy(args) => Box::pin(copy::copy(args, out)).await,
         LogTool::Dump(ReadLogArgs { config, format }) => {
-            let fold = NamedLog::of(&config.config)?.fold(|_, entry, _| print_entry(entry, *format, out)).await?;
-            print_summary(&fold, *format, "", out)
+            let replay = ConfiguredLog::of(&config.config)?.replay(|_, entry, _| print_entry(entry, *format, out)).await?;
+            print_summary(&replay, *format, "", out)
         }
         LogTool::Verify(ReadLogArgs { config, format }) => {
-            print_summary(&NamedLog::of(&config.config)?.verified().await?, *format, "every invariant holds in ", out)
+            print_summary(&ConfiguredLog::of(&config.config)?.verified().await?, *format, "every invariant holds in ", out)
         }
     }
 }
@@ -156,16 +156,16 @@ fn print_entry(entry: &Entry, format: Format, out: &mut impl Write) -> Result<()
     Ok(entry.items.iter().try_for_each(|item| writeln!(out, "  {item:?}"))?)
 }
 
-fn print_summary(fold: &LogFold, format: Format, before: &str, out: &mut impl Write) -> Result<(), CommandError> {
-    let (id, epoch, base, last) = (&fold.opened.log_id, fold.opened.epoch.0, fold.base.0, fold.position().0);
-    let (held, moved_to) = (fold.coordinator.state().transactions.len(), fold.seal.as_ref().map(|seal| &seal.to));
+fn print_summary(replay: &ReplayedLog, format: Format, prefix: &str, out: &mut impl Write) -> Result<(), CommandError> {
+    let (id, epoch, base, last) = (&replay.opened.log_id, replay.opened.epoch.0, replay.base.0, replay.position().0);
+    let (transaction_count, moved_to) = (replay.coordinator.state().transactions.len(), replay.moved.as_ref().map(|seal| &seal.to));
     if format == Format::Json {
-        let summary = json!({"log_id": id, "epoch": epoch, "snapshot": base, "last": last, "transactions": held, "moved_to": moved_to});
+        let summary = json!({"log_id": id, "epoch": epoch, "snapshot": base, "last": last, "transactions": transaction_count, "moved_to": moved_to});
         return Ok(writeln!(out, "{summary}")?);
     }
     let sealed = moved_to.map(|to| format!("; it is sealed, and has moved to {to}")).unwrap_or_default();
     Ok(writeln!(
         out,
-        "{before}log {id}: epoch {epoch}, snapshot at {base}, last entry {last}, {held} transactions held{sealed}"
+        "{prefix}log {id}: epoch {epoch}, snapshot at {base}, last entry {last}, {transaction_count} transactions held{sealed}"
     )?)
 }

@@ -1,9 +1,8 @@
-//! The command line: what people and scripts call.
+//! The command-line interface.
 //!
-//! Exit codes: 0 done; 1 failed, differs, unknown transaction or not ready; 2 usage; 64 bad configuration. With
-//! `--format json` standard output carries JSON and nothing else; everything else goes to standard error.
+//! Exit codes: 0 for success; 1 for a failure, a difference, an unknown transaction or a daemon that is not ready; 2 for a usage error; 64 for an invalid configuration. With `--format json`, standard output carries only JSON, and everything else goes to standard error.
 
-mod ask;
+mod remote;
 mod check;
 mod commands;
 mod components;
@@ -20,7 +19,7 @@ mod verify;
 mod version;
 
 pub use crate::admin::Format;
-pub use ask::{explain, log_level, recopy, retry, scan, skip, status, top, trim};
+pub use remote::{explain, log_level, recopy, retry, scan, skip, status, top, trim};
 pub use check::check;
 pub use program::program;
 pub use run::run;
@@ -31,7 +30,7 @@ pub use verify::verify;
 use crate::access::{Address, ClientFiles, ClientKeys};
 use crate::admin::scan::ScanAt;
 use crate::bench::Bench;
-use crate::config::Faults;
+use crate::config::ConfigErrors;
 use crate::demo::DemoArgs;
 use crate::proto::admin::ServerPosition;
 use crate::source::postgres::decoding::frame::parse_lsn;
@@ -41,66 +40,66 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The exit code of a configuration with faults (sysexits' EX_USAGE; 2 is a wrong command line).
+/// The exit code for an invalid configuration (`EX_USAGE` in sysexits). A usage error on the command line is 2.
 pub const BAD_CONFIGURATION: u8 = 64;
 
 const FIRST_STEPS: &str = "To begin: untorn config > untorn.toml, edit it, untorn check --connect, untorn run.
 The manual is the folder docs of untorn's sources; start with quickstart.md.";
 
-/// Replicates PostgreSQL servers into one consistent replica: a transaction shows as a whole, or not at all.
+/// Replicates PostgreSQL servers into one consistent replica, where every transaction becomes visible atomically.
 #[derive(Parser, Debug)]
 #[command(name = "untorn", version, arg_required_else_help = true, after_help = FIRST_STEPS)]
 pub struct Cli {
-    /// What to do.
+    /// The command to run.
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// What to do.
+/// The commands.
 #[derive(Subcommand, Debug)]
 pub enum Command {
-    /// Show a source, a replica and an auditor in one process, without set-up
+    /// Run a demo with a source, a replica and an auditor in one process; needs no setup
     Demo(DemoArgs),
-    /// Run the daemon. SIGTERM finishes what is under way; a second one ends it at once
+    /// Run the daemon. SIGTERM stops it after the work in progress; a second one stops it immediately
     Run(ConfigArgs),
-    /// Run a tablet server, which stores replica tablets for a daemon elsewhere
+    /// Run a tablet server, which stores replica tablets for a remote daemon
     Tablet(ConfigArgs),
-    /// Check a configuration, and with --connect the servers: all errors at once, with the SQL that fixes them
+    /// Check a configuration and, with --connect, its servers. Reports all errors at once, with the SQL that fixes them
     Check(CheckArgs),
-    /// Show what each stream does, and how far readers are behind
+    /// Show the state of each stream, and the replication lag
     Status(WaitArgs),
-    /// Show the status live
+    /// Show a live view of the status
     Top(StatusArgs),
-    /// Explain why a transaction waits, and for what
+    /// Explain what a transaction is waiting for
     Explain(ExplainArgs),
-    /// Print all rows of a table, as of one moment
+    /// Print all rows of a table from one consistent snapshot
     Scan(ScanArgs),
-    /// Copy tables again from their servers, while replication continues
+    /// Copy tables again from their source servers while replication continues
     Recopy(RecopyArgs),
-    /// Skip a transaction that the replica refuses, or accept a difference that status reports
+    /// Skip a transaction that the replica rejects, or accept a difference that status reports
     Skip(SkipArgs),
-    /// Try again at once whatever was refused or has stopped
+    /// Immediately retry everything that was rejected or has stopped
     Retry(AdminArgs),
-    /// Collect old versions of the tables of one's own now, and tell what keeps the rest
+    /// Garbage-collect old row versions of local tables now, and report what retains the rest
     Trim(StatusArgs),
-    /// Measure untorn beside a baseline, in one run
+    /// Benchmark untorn against a baseline in a single run
     #[command(subcommand)]
     Bench(Bench),
-    /// Show or change what a running daemon logs
+    /// Show or change the log filter of a running daemon
     LogLevel(LogLevelArgs),
-    /// Compare the replica with its sources, row by row, under load
+    /// Compare the replica with its sources, row by row, while writes continue
     Verify(VerifyArgs),
-    /// Keep what restores the backups of all source servers to one moment
+    /// Save a consistent cut, for restoring the backups of all source servers to the same point in time
     Cut(cut::CutArgs),
     /// Print, verify or move the transaction log
     #[command(subcommand)]
     Log(log::LogTool),
-    /// Manage what untorn keeps at the source servers
+    /// Manage untorn's replication slots on the source servers
     #[command(subcommand)]
     Source(SourceCommand),
-    /// Print a sample configuration with every key, or one made from PgDog's: untorn config > untorn.toml
+    /// Print a sample configuration with every key, or one converted from PgDog's: untorn config > untorn.toml
     Config(import::ImportArgs),
-    /// Print completions for a shell
+    /// Print shell completions
     Completions {
         #[arg(value_name = "SHELL")]
         shell: Shell,
@@ -111,36 +110,35 @@ pub enum Command {
     Version,
 }
 
-/// What to do at the source's servers.
+/// The operations on source servers.
 #[derive(Subcommand, Debug)]
 pub enum SourceCommand {
-    /// Drop untorn's replication slots, because it will not run again or a server is removed
+    /// Drop untorn's replication slots, when retiring untorn or removing a server
     Drop(SourceDropArgs),
 }
 
-/// Where the daemon is.
+/// The connection to the daemon.
 #[derive(Args, Clone, Debug)]
 pub struct AdminArgs {
     /// The daemon's admin address
     #[arg(long, value_name = "URL", env = "UNTORN_ADMIN", default_value = "http://127.0.0.1:7100")]
     pub admin: String,
-    /// Authorities of the daemon's certificate (PEM), for an https address
+    /// The CA certificates for verifying the daemon (PEM), for an https address
     #[arg(long, value_name = "FILE", env = "UNTORN_TLS_CA", requires_all = ["tls_cert", "tls_key"])]
     pub tls_ca: Option<PathBuf>,
-    /// The certificate to show to it (PEM)
+    /// The client certificate (PEM)
     #[arg(long, value_name = "FILE", env = "UNTORN_TLS_CERT", requires = "tls_ca")]
     pub tls_cert: Option<PathBuf>,
-    /// That certificate's private key (PEM)
+    /// The client certificate's private key (PEM)
     #[arg(long, value_name = "FILE", env = "UNTORN_TLS_KEY", requires = "tls_ca")]
     pub tls_key: Option<PathBuf>,
-    /// The name that the daemon's certificate must have; the address' host by default
+    /// The name that the daemon's certificate must have [default: the host in the address]
     #[arg(long, value_name = "NAME", env = "UNTORN_TLS_SERVER_NAME")]
     pub tls_server_name: Option<String>,
 }
 
 impl AdminArgs {
-    /// Where the daemon is, with the certificates to reach it. Those in the environment do not get into the way of a
-    /// daemon that is reached without.
+    /// Returns the daemon's address with its TLS keys. TLS settings, which may come from the environment, are ignored unless the address uses `https`.
     fn address(&self) -> Result<Address, CommandError> {
         let https = self.admin.starts_with("https://");
         let keys = match (&self.tls_ca, &self.tls_cert, &self.tls_key) {
@@ -174,30 +172,30 @@ fn server_position(text: &str) -> Result<ServerPosition, &'static str> {
     Ok(ServerPosition { server: server.trim().to_owned(), position })
 }
 
-/// Where a configuration is looked for if none is named.
-fn usual_file() -> PathBuf {
-    let here = PathBuf::from("untorn.toml");
-    if here.exists() { here } else { PathBuf::from("/etc/untorn/untorn.toml") }
+/// Returns the configuration file to use if none is given.
+fn default_config_file() -> PathBuf {
+    let local = PathBuf::from("untorn.toml");
+    if local.exists() { local } else { PathBuf::from("/etc/untorn/untorn.toml") }
 }
 
-/// A command that a configuration rules.
+/// The arguments of a command that reads a configuration file.
 #[derive(Args, Debug)]
 pub struct ConfigArgs {
-    /// The configuration file [default: untorn.toml here, else /etc/untorn/untorn.toml]
-    #[arg(short, long, value_name = "FILE", env = "UNTORN_CONFIG", default_value_os_t = usual_file(), hide_default_value = true)]
+    /// The configuration file [default: ./untorn.toml, else /etc/untorn/untorn.toml]
+    #[arg(short, long, value_name = "FILE", env = "UNTORN_CONFIG", default_value_os_t = default_config_file(), hide_default_value = true)]
     pub config: PathBuf,
 }
 
 /// `untorn check`.
 #[derive(Args, Debug)]
 pub struct CheckArgs {
-    /// The configuration file [default: untorn.toml here, else /etc/untorn/untorn.toml]
-    #[arg(short, long, value_name = "FILE", env = "UNTORN_CONFIG", default_value_os_t = usual_file(), hide_default_value = true)]
+    /// The configuration file [default: ./untorn.toml, else /etc/untorn/untorn.toml]
+    #[arg(short, long, value_name = "FILE", env = "UNTORN_CONFIG", default_value_os_t = default_config_file(), hide_default_value = true)]
     pub config: PathBuf,
-    /// Also ask the servers that it names
+    /// Also connect to the configured servers and check them
     #[arg(long)]
     pub connect: bool,
-    /// Lines, or one JSON object
+    /// Output format: text, or one JSON object
     #[arg(long, value_enum, default_value = "text")]
     pub format: Format,
 }
@@ -207,22 +205,21 @@ pub struct CheckArgs {
 pub struct WaitArgs {
     #[command(flatten)]
     pub status: StatusArgs,
-    /// Return once every stream runs and readers see what was committed before; until then, say on standard error what is missing
+    /// Wait until every stream is running and earlier commits are visible to readers; meanwhile, print what is missing to standard error
     #[arg(long)]
     pub wait: bool,
-    /// With --wait: give up after this time, as in 30s or 5m, and exit with 1. Without it, --wait waits also while a stream is stopped
-    /// at an error
+    /// With --wait: exit with 1 after this time, such as 30s or 5m. Without a timeout, --wait keeps waiting even while a stream is stopped at an error
     #[arg(long, value_name = "DURATION", requires = "wait", value_parser = duration)]
     pub timeout: Option<Duration>,
 }
 
-/// `untorn top`, and what `untorn status` shares with it.
+/// The arguments of `untorn top`, which `untorn status` and `untorn trim` share.
 #[derive(Args, Debug)]
 pub struct StatusArgs {
-    /// Where the daemon is.
+    /// The connection to the daemon.
     #[command(flatten)]
     pub admin: AdminArgs,
-    /// A table, or one JSON object
+    /// Output format: text, or one JSON object
     #[arg(long, value_enum, default_value = "text")]
     pub format: Format,
 }
@@ -230,10 +227,10 @@ pub struct StatusArgs {
 /// `untorn log-level`.
 #[derive(Args, Debug)]
 pub struct LogLevelArgs {
-    /// The new log filter until the daemon stops, as in info,untorn::source=debug; without it, print the current one
+    /// The new log filter, such as info,untorn::source=debug; lasts until the daemon stops. If omitted, print the current filter
     #[arg(value_name = "FILTER")]
     pub filter: Option<String>,
-    /// Where the daemon is.
+    /// The connection to the daemon.
     #[command(flatten)]
     pub admin: AdminArgs,
 }
@@ -241,13 +238,13 @@ pub struct LogLevelArgs {
 /// `untorn explain`.
 #[derive(Args, Debug)]
 pub struct ExplainArgs {
-    /// untorn's id, the source's id (a gid), or SERVER:xid; all transactions that match are printed
+    /// untorn's ID, the source's ID (a gid), or SERVER:xid; all matching transactions are printed
     #[arg(value_name = "TXN")]
     pub transaction: String,
-    /// Where the daemon is.
+    /// The connection to the daemon.
     #[command(flatten)]
     pub admin: AdminArgs,
-    /// Sentences, or one JSON object a line
+    /// Output format: text, or one JSON object per line
     #[arg(long, value_enum, default_value = "text")]
     pub format: Format,
 }
@@ -256,52 +253,52 @@ pub struct ExplainArgs {
 #[derive(Args, Debug)]
 #[command(group(clap::ArgGroup::new("what").required(true).multiple(true).args(["tablet", "table"])))]
 pub struct RecopyArgs {
-    /// Only from this source server; without --table all of its tables. A CDC source is copied from all of its tablets
+    /// Copy only from this source server: all its tables, unless --table is given. A CDC source is always copied from all its tablets
     #[arg(long = "server", visible_alias = "tablet", value_name = "NAME")]
     pub tablet: Option<String>,
-    /// Only this table; without --server from every source server that has it
+    /// Copy only this table: from every source server that has it, unless --server is given
     #[arg(long, value_name = "SCHEMA.TABLE")]
     pub table: Option<String>,
-    /// Where the daemon is.
+    /// The connection to the daemon.
     #[command(flatten)]
     pub admin: AdminArgs,
-    /// Lines, or one JSON object a line
+    /// Output format: text, or one JSON object per line
     #[arg(long, value_enum, default_value = "text")]
     pub format: Format,
 }
 
-/// How rows are printed.
+/// The output format for rows.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RowFormat {
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
-    /// As COPY writes it.
+    /// CSV, as PostgreSQL's COPY writes it.
     Csv,
 }
 
 /// `untorn scan`.
 #[derive(Args, Debug)]
 pub struct ScanArgs {
-    /// The table
+    /// The table to print
     #[arg(long, value_name = "SCHEMA.TABLE")]
     pub table: String,
     /// The read point: safe (complete in the source's order), latest (with a CDC source, earlier transactions may be missing), a time
     /// such as '2026-12-23 08:40:11.5+01' (UTC if it has no offset), or a hybrid time
     #[arg(long, default_value = "safe", value_name = "safe|latest|TIME")]
     pub at: ScanAt,
-    /// Wait until what a source server had committed up to this WAL position is visible; may be given several times
+    /// Wait until everything that a source server committed up to this WAL position is visible; may be repeated
     #[arg(long, value_name = "SERVER=LSN", value_parser = server_position)]
     pub after: Vec<ServerPosition>,
-    /// With --after: give up after this time, and exit with 1
+    /// With --after: exit with 1 after this time
     #[arg(long, value_name = "DURATION", default_value = "30s", requires = "after", value_parser = duration)]
     pub timeout: Duration,
-    /// Add each row's commit time, `_hybrid_time`; null at a PostgreSQL replica, which keeps none
+    /// Add each row's commit time as `_hybrid_time`; null for a PostgreSQL replica, which does not store it
     #[arg(long)]
     pub with_time: bool,
-    /// Where the daemon is.
+    /// The connection to the daemon.
     #[command(flatten)]
     pub admin: AdminArgs,
-    /// JSON objects, or CSV as PostgreSQL's COPY writes it
+    /// Output format: JSON objects, or CSV as PostgreSQL's COPY writes it
     #[arg(long, value_enum, default_value = "json")]
     pub format: RowFormat,
 }
@@ -309,13 +306,13 @@ pub struct ScanArgs {
 /// `untorn skip`.
 #[derive(Args, Debug)]
 pub struct SkipArgs {
-    /// untorn's id, the source's id (a gid), or SERVER:xid of the refused transaction
+    /// The rejected transaction: untorn's ID, the source's ID (a gid), or SERVER:xid
     #[arg(value_name = "TXN", required_unless_present = "table")]
     pub transaction: Option<String>,
-    /// Accept that this table has left the publication or lacks changes, as status reports; '*' for all
+    /// Accept that this table was removed from the publication or lacks changes, as status reports; '*' for all tables
     #[arg(long, value_name = "NAME", conflicts_with = "transaction")]
     pub table: Option<String>,
-    /// Where the daemon is.
+    /// The connection to the daemon.
     #[command(flatten)]
     pub admin: AdminArgs,
 }
@@ -323,16 +320,16 @@ pub struct SkipArgs {
 /// `untorn source drop`.
 #[derive(Args, Debug)]
 pub struct SourceDropArgs {
-    /// The configuration file [default: untorn.toml here, else /etc/untorn/untorn.toml]
-    #[arg(short, long, value_name = "FILE", env = "UNTORN_CONFIG", default_value_os_t = usual_file(), hide_default_value = true)]
+    /// The configuration file [default: ./untorn.toml, else /etc/untorn/untorn.toml]
+    #[arg(short, long, value_name = "FILE", env = "UNTORN_CONFIG", default_value_os_t = default_config_file(), hide_default_value = true)]
     pub config: PathBuf,
-    /// Only this source server's slot
+    /// Drop only this source server's slot
     #[arg(long = "server", visible_alias = "tablet", value_name = "NAME")]
     pub tablet: Option<String>,
-    /// Drop a slot that is in use, and disconnect its reader
+    /// Drop a slot even if it is in use, and disconnect its reader
     #[arg(long)]
     pub force: bool,
-    /// Lines, or a JSON object a line
+    /// Output format: text, or one JSON object per line
     #[arg(long, value_enum, default_value = "text")]
     pub format: Format,
 }
@@ -340,41 +337,41 @@ pub struct SourceDropArgs {
 /// `untorn verify`.
 #[derive(Args, Debug)]
 pub struct VerifyArgs {
-    /// Only this table; may be given several times
+    /// Verify only this table; may be repeated
     #[arg(long, value_name = "SCHEMA.TABLE")]
     pub table: Vec<String>,
-    /// Keep each table's result in this file, and skip those that it says are equal
+    /// Save each table's result in this file, and skip the tables that it records as equal
     #[arg(long, value_name = "FILE")]
     pub resume: Option<PathBuf>,
-    /// The daemon's configuration file, in place of its admin address
+    /// Take the admin address from the daemon's configuration file
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Where the daemon is.
+    /// The connection to the daemon.
     #[command(flatten)]
     pub admin: AdminArgs,
-    /// Lines, or one JSON object
+    /// Output format: text, or one JSON object
     #[arg(long, value_enum, default_value = "text")]
     pub format: Format,
 }
 
-/// Why a command did not do what was asked.
+/// Why a command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CommandError {
-    /// The configuration has faults.
+    /// The configuration has errors.
     #[error(transparent)]
-    Configuration(#[from] Faults),
-    /// Anything else.
+    Configuration(#[from] ConfigErrors),
+    /// Any other failure.
     #[error("{0}")]
     Failed(String),
 }
 
 impl CommandError {
-    /// What an error says by itself.
+    /// Creates a failure with the message of `error`.
     pub(crate) fn of(error: impl std::fmt::Display) -> Self {
         Self::Failed(error.to_string())
     }
 
-    /// What the process exits with.
+    /// Returns the process's exit code for this error.
     #[must_use]
     pub const fn exit_code(&self) -> u8 {
         match self {
@@ -395,15 +392,15 @@ mod tests {
     }
 
     #[test]
-    fn a_read_point_is_checked_before_anything_is_asked() {
+    fn a_read_point_is_validated_before_any_request() {
         let cli = |at: &str| Cli::try_parse_from(["untorn", "scan", "--table", "public.t", "--at", at]);
         assert!(cli("latest").is_ok() && cli("7").is_ok() && cli("2026-12-23T07:40:11Z").is_ok());
         assert_eq!(cli("noon").unwrap_err().exit_code(), 2);
     }
 
     #[test]
-    fn a_timeout_is_one_of_waiting() {
-        let cli = |words: &[&str]| Cli::try_parse_from(["untorn", "status"].iter().chain(words));
+    fn timeout_requires_wait_and_a_unit() {
+        let cli = |args: &[&str]| Cli::try_parse_from(["untorn", "status"].iter().chain(args));
         assert!(cli(&["--wait", "--timeout", "30s"]).is_ok());
         assert!(cli(&["--timeout", "30s"]).is_err() && cli(&["--wait", "--timeout", "30"]).is_err());
     }

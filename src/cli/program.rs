@@ -1,4 +1,4 @@
-//! The program's body: arguments, configuration and logging first, then the async runtime.
+//! The program's entry point: sets up arguments, configuration and logging first, then the async runtime.
 
 use super::{Cli, Command, CommandError, SourceCommand, commands};
 use crate::bench::{self, Bench};
@@ -10,10 +10,10 @@ use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
 use tokio::runtime::{Builder, Runtime};
 
-/// The program: what the command line asks for, and its exit code.
+/// Runs the command given on the command line, and returns the exit code.
 #[must_use]
 pub fn program() -> ExitCode {
-    // Two providers are linked, so rustls would not choose by itself. It is an error only if one was chosen before.
+    // Two crypto providers are linked, so rustls cannot choose one by itself. This fails only if one is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
     run(Cli::parse().command).unwrap_or_else(|failure| {
         eprintln!("{failure}");
@@ -25,26 +25,26 @@ fn run(command: Command) -> Result<ExitCode, CommandError> {
     let mut out = io::BufWriter::new(io::stdout());
     match command {
         Command::Demo(args) => {
-            // Only what went wrong is logged, and nothing while the screen is on, unless RUST_LOG asks for more.
-            let is_interactive = demo::show::is_interactive(args.format);
+            // Log only warnings and errors, and nothing while the screen is active, unless RUST_LOG overrides that.
+            let is_interactive = demo::output::is_interactive(args.format);
             match std::env::var("RUST_LOG") {
-                Ok(filter) => log(&filter)?,
-                // Even a filter of "off" lets audit lines through, and a CREATE TABLE in psql would write over the screen.
+                Ok(filter) => start_logging(&filter)?,
+                // Even the filter "off" lets audit events through, so a CREATE TABLE in psql would write over the screen.
                 Err(_) if is_interactive && io::stderr().is_terminal() => {}
-                Err(_) => log(if is_interactive { "off" } else { "warn" })?,
+                Err(_) => start_logging(if is_interactive { "off" } else { "warn" })?,
             }
-            let start = async |plan| demo::pipeline::Pipeline::start(plan, thread).await;
+            let start = async |plan| demo::pipeline::Pipeline::start(plan, spawn_worker).await;
             return Ok(runtime()?.block_on(demo::run(args, start)));
         }
         Command::Run(args) => {
             let config = Configuration::load(&args.config, &config::process_vars())?.daemon()?;
             telemetry::start(&config.tracing.filter, config.tracing.json).map_err(CommandError::of)?;
-            runtime()?.block_on(super::run(config, thread))?;
+            runtime()?.block_on(super::run(config, spawn_worker))?;
         }
         Command::Tablet(args) => {
             let config = Configuration::load(&args.config, &config::process_vars())?.tablet_server()?;
             telemetry::start(&config.tracing.filter, config.tracing.json).map_err(CommandError::of)?;
-            runtime()?.block_on(super::tablet(config, thread))?;
+            runtime()?.block_on(super::tablet(config, spawn_worker))?;
         }
         Command::Completions { shell } => commands::completions(shell, &mut out)?,
         Command::Config(args) => super::import::config(&args, &mut out)?,
@@ -58,16 +58,16 @@ fn run(command: Command) -> Result<ExitCode, CommandError> {
         Command::Skip(args) => runtime()?.block_on(super::skip(&args, &mut out))?,
         Command::Retry(args) => runtime()?.block_on(super::retry(&args, &mut out))?,
         Command::Trim(args) => runtime()?.block_on(super::trim(&args, &mut out))?,
-        Command::Bench(bench) => runtime()?.block_on(measure(bench, &mut out)).map_err(CommandError::of)?,
+        Command::Bench(bench) => runtime()?.block_on(run_bench(bench, &mut out)).map_err(CommandError::of)?,
         Command::Scan(args) => runtime()?.block_on(super::scan(&args, &mut out))?,
         Command::Cut(args) => runtime()?.block_on(super::cut::cut(&args, &mut out))?,
         Command::Recopy(args) => runtime()?.block_on(super::recopy(&args, &mut out))?,
         Command::Log(tool) => {
-            log(&std::env::var("RUST_LOG").unwrap_or_else(|_| "warn,rskafka=off".into()))?;
+            start_logging(&std::env::var("RUST_LOG").unwrap_or_else(|_| "warn,rskafka=off".into()))?;
             runtime()?.block_on(super::log::log(&tool, &mut out))?;
         }
         Command::Source(SourceCommand::Drop(args)) => {
-            log(&std::env::var("RUST_LOG").unwrap_or_else(|_| "warn".into()))?;
+            start_logging(&std::env::var("RUST_LOG").unwrap_or_else(|_| "warn".into()))?;
             runtime()?.block_on(super::drop_slots(&args, &mut out))?;
         }
         Command::Verify(args) => {
@@ -79,16 +79,16 @@ fn run(command: Command) -> Result<ExitCode, CommandError> {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn measure(bench: Bench, out: &mut (impl io::Write + Send)) -> io::Result<()> {
+async fn run_bench(bench: Bench, out: &mut (impl io::Write + Send)) -> io::Result<()> {
     match bench {
         Bench::Race(args) => bench::race::race(&args, out).await,
         Bench::Torn(args) => bench::torn::torn(&args, out).await,
         Bench::Markers(args) => bench::markers::markers(&args, out).await,
         #[cfg(feature = "sql")]
         Bench::Console(args) => bench::console::console(&args, out).await,
-        Bench::Embedded(args) => bench::embedded::embedded(&args, out, thread).await,
-        Bench::Tablet(args) => Box::pin(bench::tablet::tablet(&args, out, thread)).await,
-        Bench::Cdc(args) => bench::cdc::cdc(&args, out, thread).await,
+        Bench::Embedded(args) => bench::embedded::embedded(&args, out, spawn_worker).await,
+        Bench::Tablet(args) => Box::pin(bench::tablet::tablet(&args, out, spawn_worker)).await,
+        Bench::Cdc(args) => bench::cdc::cdc(&args, out, spawn_worker).await,
         Bench::Copy(args) => bench::copy::copy(&args, out).await,
         #[cfg(feature = "shared-log")]
         Bench::Log(args) => bench::log::log(&args, out).await,
@@ -97,12 +97,12 @@ async fn measure(bench: Bench, out: &mut (impl io::Write + Send)) -> io::Result<
     }
 }
 
-/// Runs a storage worker on a thread of its own.
-fn thread(worker: Worker) -> io::Result<()> {
+/// Runs a storage worker on its own thread.
+fn spawn_worker(worker: Worker) -> io::Result<()> {
     std::thread::Builder::new().name(worker.name()).spawn(|| worker.run()).map(|_| ())
 }
 
-fn log(filter: &str) -> Result<(), CommandError> {
+fn start_logging(filter: &str) -> Result<(), CommandError> {
     telemetry::start(filter, false).map_err(CommandError::of)
 }
 

@@ -1,4 +1,4 @@
-//! `untorn run`: the daemon from its start to its end.
+//! `untorn run`: the daemon's lifecycle, from startup to shutdown.
 
 #[cfg(feature = "console")]
 mod console;
@@ -12,7 +12,7 @@ use crate::admin::health::Health;
 use crate::admin::server;
 use crate::applier::leader::grpc::{CurrentLeader, current_leader_service};
 use crate::applier::{ExitReason, StartError};
-use crate::config::{DaemonConfig, Faults, LeaderConfig, Listen, SourceConfig};
+use crate::config::{DaemonConfig, ConfigErrors, LeaderConfig, Listen, SourceConfig};
 use crate::limits::DRAIN_MS;
 use crate::metrics;
 use crate::tablet::engine::Worker;
@@ -28,60 +28,60 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::service::Routes;
 
-/// Runs the daemon until a signal or its own end. `spawn` runs a storage worker on a thread of its own.
+/// Runs the daemon until it receives a signal or exits by itself. `spawn` runs a storage worker on its own thread.
 ///
 /// # Errors
-/// What could not be started or went wrong, for people.
+/// A human-readable description of what failed, at startup or later.
 pub async fn run(config: DaemonConfig, spawn: impl Fn(Worker) -> io::Result<()>) -> Result<(), CommandError> {
     let mut signals = Signals::new()?;
     let recorder = metrics::install().map_err(|error| CommandError::Failed(format!("metrics: {error}")))?;
-    // Ports before folders: a second daemon on the same configuration fails before it touches anything.
+    // Bind the ports before opening directories, so that a second daemon with the same configuration fails before it touches anything.
     let mut keys = Keyring::default();
     let listeners = Listeners::bind(&config, &mut keys).await?;
     #[cfg(feature = "console")]
     let console = console::BoundConsole::bind(config.console.as_ref(), &mut keys).await?;
-    let folder = DataDir::open(&config.data_dir)?;
+    let data_dir = DataDir::open(&config.data_dir)?;
     let starting = Replicator::start(&config, &mut keys, &spawn)?;
     let (stop, stopped) = watch::channel(false);
-    let (leave, left) = watch::channel(false);
+    let (stop_clients, clients_stopped) = watch::channel(false);
     let health = Health::default();
-    // Probes are answered from here on: a process that recovers a long log lives.
-    let export = server::metrics(listeners.metrics, recorder, health.clone(), keys, is_set(stopped.clone()));
+    // Answer probes from here on, so that a process that is recovering a long transaction log counts as alive.
+    let export = server::metrics(listeners.metrics, recorder, health.clone(), keys, wait_until_set(stopped.clone()));
     let mut export = std::pin::pin!(export);
     let mut replicator = tokio::select! {
         served = &mut export => return Err(listener_failed(served)),
-        started = starting => started.map_err(|error| start_failed(&folder, error))?,
+        started = starting => started.map_err(|error| start_failed(&data_dir, error))?,
         () = signals.terminated() => return Ok(()),
     };
-    folder.reserve();
-    let lsn = matches!(config.source, SourceConfig::Postgres(_));
-    let inspect = replicator.inspect(lsn);
-    health.running(Some(Arc::clone(&inspect)));
+    data_dir.create_reserve();
+    let uses_lsn = matches!(config.source, SourceConfig::Postgres(_));
+    let inspect = replicator.inspect(uses_lsn);
+    health.set_running(Some(Arc::clone(&inspect)));
     #[cfg(feature = "console")]
-    let serve_console = console.serve(Arc::clone(&inspect), is_set(left.clone()));
+    let serve_console = console.serve(Arc::clone(&inspect), wait_until_set(clients_stopped.clone()));
     #[cfg(not(feature = "console"))]
     let serve_console = std::future::ready(Ok(()));
-    let serve_leader = serve_leader(listeners.leader, replicator.leader(), is_set(left));
-    let serve_admin = server::admin(listeners.admin, inspect, health.clone(), is_set(stopped));
+    let serve_leader = serve_leader(listeners.leader, replicator.leader(), wait_until_set(clients_stopped));
+    let serve_admin = server::admin(listeners.admin, inspect, health.clone(), wait_until_set(stopped));
     let servers = async { tokio::try_join!(serve_admin, export, serve_leader, serve_console).map(|_| ()) };
     let mut servers = std::pin::pin!(servers);
     tracing::info!(admin = %config.admin, metrics = %config.metrics, "untorn runs");
-    let ended = tokio::select! {
-        ended = replicator.run() => ended.map_err(|error| start_failed(&folder, error))?,
+    let exit_reason = tokio::select! {
+        result = replicator.run() => result.map_err(|error| start_failed(&data_dir, error))?,
         served = &mut servers => return Err(listener_failed(served)),
         () = signals.terminated() => {
             tracing::info!("draining; a second signal stops untorn at once");
-            health.draining();
-            // While others report, something would always be on its way to the log.
-            leave.send_replace(true);
+            health.set_draining();
+            // Stop the leader and console listeners first. As long as remote pullers keep reporting, some entry would always be in flight to the transaction log.
+            stop_clients.send_replace(true);
             drain(replicator, servers.as_mut(), &mut signals).await?
         }
     };
-    leave.send_replace(true);
+    stop_clients.send_replace(true);
     stop.send_replace(true);
-    // Answers that are under way, a scan's rows above all, go out before the process ends.
+    // Let the responses in flight, especially a scan's rows, finish before the process exits.
     let _ = timeout(Duration::from_millis(DRAIN_MS), servers).await;
-    match ended {
+    match exit_reason {
         ExitReason::Drained => {
             tracing::info!("untorn has stopped");
             Ok(())
@@ -90,33 +90,33 @@ pub async fn run(config: DaemonConfig, spawn: impl Fn(Worker) -> io::Result<()>)
             tracing::warn!(%what, "not drained in time; it is resumed at the next start");
             Ok(())
         }
-        ended => Err(CommandError::Failed(folder.explain(&ended.to_string()))),
+        failure => Err(CommandError::Failed(data_dir.explain(&failure.to_string()))),
     }
 }
 
-/// Waits until the applier has drained. A second signal ends it at once.
+/// Waits until the applier has drained. A second signal ends the wait immediately.
 async fn drain(
     replicator: Replicator,
     servers: Pin<&mut impl Future<Output = io::Result<()>>>,
     signals: &mut Signals,
 ) -> Result<ExitReason, CommandError> {
     tokio::select! {
-        ended = replicator.drain() => Ok(ended),
+        exit_reason = replicator.drain() => Ok(exit_reason),
         _ = servers => Ok(ExitReason::Drained),
         () = signals.terminated() => Err(CommandError::Failed("ended by a second signal".into())),
     }
 }
 
-/// Waits until a flag is set, or can no longer be.
-async fn is_set(mut flag: watch::Receiver<bool>) {
+/// Waits until a flag is set, or its sender is dropped.
+async fn wait_until_set(mut flag: watch::Receiver<bool>) {
     let _ = flag.wait_for(|set| *set).await;
 }
 
-/// The addresses that a daemon has taken.
+/// The listeners that a daemon has bound.
 struct Listeners {
     admin: Listener,
     metrics: Listener,
-    /// For pullers elsewhere.
+    /// The listener for remote pullers.
     leader: Option<Listener>,
 }
 
@@ -125,18 +125,18 @@ impl Listeners {
         let admin = bind("admin.listen", &config.admin, keys).await?;
         let metrics = bind("metrics.listen", &config.metrics, keys).await?;
         let leader = match &config.leader {
-            LeaderConfig::Here { listen: Some(listen), .. } => Some(bind("leader.listen", listen, keys).await?),
+            LeaderConfig::InProcess { listen: Some(listen), .. } => Some(bind("leader.listen", listen, keys).await?),
             _ => None,
         };
         Ok(Self { admin, metrics, leader })
     }
 }
 
-fn start_failed(folder: &DataDir, error: StartError) -> CommandError {
+fn start_failed(data_dir: &DataDir, error: StartError) -> CommandError {
     match error {
-        // The log was made with another release or another number of tablets.
-        StartError::Configuration(fault) => Faults::one("replica", fault, BEGIN_ANEW).into(),
-        error => CommandError::Failed(folder.explain(&error.to_string())),
+        // The transaction log was created with a different `replica.release` or a different number of tablets.
+        StartError::Configuration(mismatch) => ConfigErrors::one("replica", mismatch, REINITIALIZE_REMEDY).into(),
+        error => CommandError::Failed(data_dir.explain(&error.to_string())),
     }
 }
 
@@ -145,11 +145,11 @@ fn listener_failed(served: io::Result<()>) -> CommandError {
     CommandError::Failed(format!("a listener failed: {cause}"))
 }
 
-/// What to do where the log was made with another configuration.
-pub(super) const BEGIN_ANEW: &str = "or start over: drop the slots (untorn source drop), then empty data_dir and remove a log at a server (tables of one's own are lost by that)";
+/// The remedy when the transaction log was created with a different configuration.
+pub(super) const REINITIALIZE_REMEDY: &str = "or start over: drop the slots (untorn source drop), then empty data_dir and remove a log at a server (tables of one's own are lost by that)";
 
-/// What to do where an address cannot be had.
-pub(super) const FREE_THE_PORT: &str = "choose a free port or stop the process that uses it";
+/// The remedy when an address cannot be bound.
+pub(super) const PORT_IN_USE_REMEDY: &str = "choose a free port or stop the process that uses it";
 
 pub(super) fn cannot_listen(address: SocketAddr, error: &io::Error) -> String {
     format!("cannot listen on {address}: {error}")
@@ -157,15 +157,15 @@ pub(super) fn cannot_listen(address: SocketAddr, error: &io::Error) -> String {
 
 async fn bind_address(key: &str, address: SocketAddr) -> Result<TcpListener, CommandError> {
     let bound = TcpListener::bind(address).await;
-    bound.map_err(|error| CommandError::Failed(format!("{key}: {}; {FREE_THE_PORT}", cannot_listen(address, &error))))
+    bound.map_err(|error| CommandError::Failed(format!("{key}: {}; {PORT_IN_USE_REMEDY}", cannot_listen(address, &error))))
 }
 
-/// Takes an address before anything else begins.
+/// Binds a listener, with TLS if configured. Called before anything else starts.
 pub(super) async fn bind(key: &str, listen: &Listen, keys: &mut Keyring) -> Result<Listener, CommandError> {
     let bound = bind_address(key, listen.address).await?;
     let Some(tls) = &listen.tls else { return Ok(bound.into()) };
     let loaded = keys.server(tls.files.clone()).map_err(CommandError::of)?;
-    Ok(Listener::guarded(bound, loaded, &tls.grants))
+    Ok(Listener::with_tls(bound, loaded, &tls.grants))
 }
 
 async fn serve_leader(

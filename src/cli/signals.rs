@@ -1,9 +1,9 @@
-//! SIGTERM and SIGINT: the first drains, a second one ends at once.
+//! SIGTERM and SIGINT. The first signal drains the process, and a second one stops it immediately.
 
 use super::CommandError;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// The signals that end a daemon.
+/// The signals that stop a daemon.
 pub(super) struct Signals {
     terminate: Signal,
     interrupt: Signal,
@@ -11,12 +11,12 @@ pub(super) struct Signals {
 
 impl Signals {
     pub(super) fn new() -> Result<Self, CommandError> {
-        let on =
+        let register =
             |kind| signal(kind).map_err(|error| CommandError::Failed(format!("signals cannot be watched: {error}")));
-        Ok(Self { terminate: on(SignalKind::terminate())?, interrupt: on(SignalKind::interrupt())? })
+        Ok(Self { terminate: register(SignalKind::terminate())?, interrupt: register(SignalKind::interrupt())? })
     }
 
-    /// Waits for the next one.
+    /// Waits for the next signal.
     pub(super) async fn terminated(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => {}

@@ -1,7 +1,7 @@
-//! `untorn source drop`: the end of slots, also when the daemon is gone for good.
+//! `untorn source drop`: drops replication slots. It works without a daemon, including one that will never run again.
 
 use super::components::postgres;
-use super::data_dir::Holder;
+use super::data_dir::DataDirOwner;
 use super::{CommandError, Format, SourceDropArgs};
 use crate::access::audit;
 use crate::config::{self, Configuration, SourceConfig};
@@ -9,19 +9,19 @@ use crate::source::postgres::DropOutcome;
 use serde::Serialize;
 use std::io::Write;
 
-/// What became of one slot.
+/// The outcome of dropping one slot.
 #[derive(Serialize)]
-struct Slot<'a> {
+struct SlotReport<'a> {
     tablet: &'a str,
     slot: &'a str,
     outcome: &'static str,
     error: Option<String>,
 }
 
-/// Drops the slots of a configuration's source tablets, all of them or one, and says what became of each.
+/// Drops the slots of all configured source tablets, or of one, and prints the outcome for each.
 ///
 /// # Errors
-/// Bad configuration, no such tablet, or slots that still stand; every slot was tried.
+/// The configuration is invalid, there is no such tablet, or some slots could not be dropped. Every slot is tried regardless.
 pub async fn drop_slots(args: &SourceDropArgs, out: &mut (impl Write + Send)) -> Result<(), CommandError> {
     let config = Configuration::load(&args.config, &config::process_vars())?.daemon()?;
     let SourceConfig::Postgres(source) = &config.source else {
@@ -35,9 +35,8 @@ pub async fn drop_slots(args: &SourceDropArgs, out: &mut (impl Write + Send)) ->
             return Err(CommandError::Failed(format!("no source server {tablet:?}; there are {names}")));
         }
     }
-    // The server sees no reader while a stream is stopped or reconnects, and the daemon needs its slot all the same. A slot that
-    // is named may be one that the daemon has stopped at, because it is not its own.
-    let daemon = Holder::of(&config.data_dir).filter(|_| !args.force && args.tablet.is_none());
+    // A running daemon needs its slot even while a stream is stopped or reconnecting, when the server sees no reader. A slot named with `--server` is exempt, because the daemon may have stopped precisely because that slot is not its own.
+    let daemon = DataDirOwner::of(&config.data_dir).filter(|_| !args.force && args.tablet.is_none());
     let mut failed = 0;
     for source in &sources {
         let tablet = crate::source::Source::name(source);
@@ -45,19 +44,19 @@ pub async fn drop_slots(args: &SourceDropArgs, out: &mut (impl Write + Send)) ->
             Some(daemon) => Err(format!("{tablet}: untorn runs{daemon}: stop untorn first, or use --force")),
             None => source.drop_slot(args.force).await.map_err(|error| error.to_string()),
         };
-        // What an operator did to a server outlives the terminal in which it was done.
+        // Audit it, so that the record of what an operator did to a server outlives the terminal session.
         audit(None, "source drop", &format!("slot {} of {tablet}", source.slot()), &outcome);
-        let told = match &outcome {
-            Ok(DropOutcome::Gone) => "dropped",
-            Ok(DropOutcome::NotThere) => "not there",
+        let outcome_text = match &outcome {
+            Ok(DropOutcome::Dropped) => "dropped",
+            Ok(DropOutcome::NotFound) => "not there",
             Err(_) => "stands",
         };
         failed += usize::from(outcome.is_err());
-        let slot = Slot { tablet, slot: source.slot(), outcome: told, error: outcome.err() };
+        let slot = SlotReport { tablet, slot: source.slot(), outcome: outcome_text, error: outcome.err() };
         match args.format {
             Format::Json => writeln!(out, "{}", serde_json::to_string(&slot)?)?,
             Format::Text => match &slot.error {
-                None => writeln!(out, "{tablet}: slot {:?}: {told}", slot.slot)?,
+                None => writeln!(out, "{tablet}: slot {:?}: {outcome_text}", slot.slot)?,
                 Some(error) => eprintln!("{error}"),
             },
         }

@@ -1,4 +1,4 @@
-//! `untorn tablet`: a tablet server. It serves its tablets to an applier, and their change records to anyone downstream.
+//! `untorn tablet`: a tablet server. It serves its tablets to an applier, and their change records to downstream consumers.
 
 use super::CommandError;
 use super::components::tablet_options;
@@ -18,10 +18,10 @@ use std::io;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// Serves until a signal. `spawn` runs a storage worker on a thread of its own.
+/// Serves until a signal arrives. `spawn` runs a storage worker on its own thread.
 ///
 /// # Errors
-/// What could not be started or went wrong, for people.
+/// A human-readable description of what failed, at startup or later.
 pub async fn tablet(config: TabletServerConfig, spawn: impl Fn(Worker) -> io::Result<()>) -> Result<(), CommandError> {
     let mut signals = Signals::new()?;
     let recorder = metrics::install().map_err(|error| CommandError::Failed(format!("metrics: {error}")))?;
@@ -31,7 +31,7 @@ pub async fn tablet(config: TabletServerConfig, spawn: impl Fn(Worker) -> io::Re
         Some(listen) => Some(bind("metrics.listen", listen, &mut keys).await?),
         None => None,
     };
-    let folder = DataDir::open(&config.data_dir)?;
+    let data_dir = DataDir::open(&config.data_dir)?;
     let names: Vec<&str> = config.names.iter().map(String::as_str).collect();
     let options = TabletOptions {
         wal: true,
@@ -39,15 +39,15 @@ pub async fn tablet(config: TabletServerConfig, spawn: impl Fn(Worker) -> io::Re
         ..tablet_options(config.history, config.read_cache)
     };
     let opened = embedded::open(&config.data_dir.join("tablets"), &names, options);
-    let (engines, workers) = opened.map_err(|error| CommandError::Failed(folder.explain(&error.to_string())))?;
+    let (engines, workers) = opened.map_err(|error| CommandError::Failed(data_dir.explain(&error.to_string())))?;
     for worker in workers {
         spawn(worker).map_err(|error| CommandError::Failed(format!("a tablet's thread: {error}")))?;
     }
-    folder.reserve();
-    let poisoned = engines.first().cloned();
-    let tidying = engines.clone();
-    let tidying = async {
-        join_all(tidying.iter().map(TabletLeader::work_ahead)).await;
+    data_dir.create_reserve();
+    let watched_engine = engines.first().cloned();
+    let maintained = engines.clone();
+    let maintenance = async {
+        join_all(maintained.iter().map(TabletLeader::run_background_work)).await;
         std::future::pending::<()>().await;
     };
     let tablets = config.names.iter().cloned().zip(engines.iter().map(|engine| {
@@ -61,7 +61,7 @@ pub async fn tablet(config: TabletServerConfig, spawn: impl Fn(Worker) -> io::Re
         let _ = stopped.wait_for(|stopped| *stopped).await;
     };
     let health = Health::default();
-    health.running(None);
+    health.set_running(None);
     let serve = crate::tablet::server::serve(listener, tablets, Some(wals), until(stopped.clone()));
     let export = async {
         match exporter {
@@ -73,15 +73,15 @@ pub async fn tablet(config: TabletServerConfig, spawn: impl Fn(Worker) -> io::Re
         }
     };
     let failed = async {
-        match poisoned {
+        match watched_engine {
             Some(engine) => engine.failed().await,
             None => std::future::pending().await,
         }
     };
     tracing::info!(listen = %config.listen, tablets = %config.names.join(", "), "untorn serves tablets");
-    let signalled = async {
+    let signaled = async {
         signals.terminated().await;
-        health.draining();
+        health.set_draining();
         stop.send_replace(true);
         signals.terminated().await;
     };
@@ -90,8 +90,8 @@ pub async fn tablet(config: TabletServerConfig, spawn: impl Fn(Worker) -> io::Re
             served.0.map_err(|error| CommandError::Failed(format!("the tablets' listener failed: {error}")))?;
             served.1.map_err(|error| CommandError::Failed(format!("the metrics listener failed: {error}")))
         }
-        cause = failed => Err(CommandError::Failed(folder.explain(&cause))),
-        () = tidying => Ok(()),
-        () = signalled => Err(CommandError::Failed("ended by a second signal".into())),
+        cause = failed => Err(CommandError::Failed(data_dir.explain(&cause))),
+        () = maintenance => Ok(()),
+        () = signaled => Err(CommandError::Failed("ended by a second signal".into())),
     }
 }

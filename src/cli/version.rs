@@ -1,4 +1,4 @@
-//! `untorn version`: what tells this program from another of the same version.
+//! `untorn version`: the details that distinguish this build from others of the same version.
 
 use crate::{coordinator, tablet};
 

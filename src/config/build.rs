@@ -1,4 +1,4 @@
-//! From the checked tree to the typed configuration: defaults, and the rules that hold between keys.
+//! Builds the typed configuration from the validated tree: applies defaults and checks the rules that involve several keys.
 
 mod console;
 mod local;
@@ -12,7 +12,7 @@ mod values;
 
 use super::value::Vars;
 use super::{
-    Configuration, DaemonConfig, Faults, LeaderConfig, ReleaseConfig, ReplicaConfig, SourceConfig, TabletServerConfig,
+    Configuration, DaemonConfig, ConfigErrors, LeaderConfig, CommitOrderConfig, ReplicaConfig, SourceConfig, TabletServerConfig,
     TracingConfig,
 };
 use crate::limits;
@@ -23,24 +23,24 @@ use std::path::PathBuf;
 use std::time::Duration;
 use toml::Table;
 
-/// Makes the configuration, adding to the faults of the tree's reading.
-pub fn configuration(tree: &Table, vars: &Vars, faults: Faults) -> Result<Configuration, Faults> {
-    let mut build = Build { vars, faults };
+/// Builds the configuration. `errors` contains the errors from reading the tree, and new ones are added to it.
+pub fn configuration(tree: &Table, vars: &Vars, errors: ConfigErrors) -> Result<Configuration, ConfigErrors> {
+    let mut builder = ConfigBuilder { vars, errors };
     let root = Section { table: Some(tree), path: String::new() };
     let configuration = if tree.contains_key("tablet") {
-        Configuration::TabletServer(Box::new(build.tablet_server(&root)))
+        Configuration::TabletServer(Box::new(builder.tablet_server(&root)))
     } else {
-        Configuration::Daemon(Box::new(build.daemon(&root)))
+        Configuration::Daemon(Box::new(builder.daemon(&root)))
     };
-    build.faults.or(configuration)
+    builder.errors.or(configuration)
 }
 
-struct Build<'a> {
+struct ConfigBuilder<'a> {
     vars: &'a Vars,
-    faults: Faults,
+    errors: ConfigErrors,
 }
 
-impl Build<'_> {
+impl ConfigBuilder<'_> {
     fn daemon(&mut self, root: &Section<'_>) -> DaemonConfig {
         let console = self.console(root);
         let data_dir = self.data_dir(root);
@@ -48,24 +48,24 @@ impl Build<'_> {
         let poll = self.poll(&root.section("source"), &source);
         let replica = self.replica(&root.section("replica"));
         if let (SourceConfig::Cdc(_), ReplicaConfig::Postgres(_)) = (&source, &replica) {
-            let what =
+            let message =
                 "keeps one moment of every row, and cannot yet wait for the safe time of a source with a common clock";
-            self.faults.push("replica.kind", what, "write \"embedded\" or \"grpc\", or use source.kind = \"postgres\"");
+            self.errors.push("replica.kind", message, "write \"embedded\" or \"grpc\", or use source.kind = \"postgres\"");
         }
-        let release = self.one_of(
+        let order = self.one_of(
             &root.section("replica"),
             "release",
-            &[("ordered", ReleaseConfig::Ordered), ("atomic", ReleaseConfig::Atomic)],
+            &[("ordered", CommitOrderConfig::Ordered), ("atomic", CommitOrderConfig::Atomic)],
         );
-        let parts_within = self.parts_within(&root.section("replica"), release, &source);
+        let parts_within = self.parts_within(&root.section("replica"), order, &source);
         let leader = self.leader(root, &replica, &data_dir);
-        self.log_apart_from_sources(&leader, &source);
+        self.check_log_not_in_source(&leader, &source);
         let (admin, metrics) = (root.section("admin"), root.section("metrics"));
         let [admin, metrics] =
             [self.listen(&admin, Some("127.0.0.1:7100")), self.listen(&metrics, Some("127.0.0.1:9464"))];
         if admin.address == metrics.address && admin.address.port() != 0 {
-            let what = format!("{metrics} is admin.listen's address, too");
-            self.faults.push("metrics.listen", what, "give each a port of its own");
+            let message = format!("{metrics} is admin.listen's address, too");
+            self.errors.push("metrics.listen", message, "give each a port of its own");
         }
         DaemonConfig {
             file: None,
@@ -73,7 +73,7 @@ impl Build<'_> {
             source,
             poll,
             replica,
-            release,
+            order,
             parts_within,
             history: self.history(&root.section("replica")),
             read_cache: self.size(&root.section("replica"), "read_cache", limits::READ_CACHE_BYTES),
@@ -87,19 +87,19 @@ impl Build<'_> {
         }
     }
 
-    /// How long tablets keep old versions of replicated rows.
+    /// How long tablets retain old versions of replicated rows.
     fn history(&mut self, section: &Section<'_>) -> Duration {
-        let history = self.duration(section, "history", limits::HISTORY_KEPT);
+        let history = self.duration(section, "history", limits::HISTORY_RETENTION);
         if section.get("history").is_some()
             && section.text("kind").is_some_and(|kind| !kind.eq_ignore_ascii_case("embedded"))
         {
-            self.faults.push(
+            self.errors.push(
                 &section.key("history"),
                 "is for embedded tablets",
                 "remove it; tablet servers have tablet.history",
             );
-        } else if history < limits::HISTORY_KEPT_MIN {
-            self.faults.push(&section.key("history"), "is too short for a reader to finish", "write 1s or more");
+        } else if history < limits::HISTORY_RETENTION_MIN {
+            self.errors.push(&section.key("history"), "is too short for a reader to finish", "write 1s or more");
         }
         history
     }
@@ -107,15 +107,15 @@ impl Build<'_> {
     fn parts_within(
         &mut self,
         replica: &Section<'_>,
-        release: ReleaseConfig,
+        order: CommitOrderConfig,
         source: &SourceConfig,
     ) -> Option<Duration> {
         replica.text("parts_within")?;
-        if release != ReleaseConfig::Atomic || matches!(source, SourceConfig::Cdc(_)) {
-            let what = "is for markers, which need PostgreSQL sources and release = \"atomic\"";
-            self.faults.push(
+        if order != CommitOrderConfig::Atomic || matches!(source, SourceConfig::Cdc(_)) {
+            let message = "is for markers, which need PostgreSQL sources and release = \"atomic\"";
+            self.errors.push(
                 &replica.key("parts_within"),
-                what,
+                message,
                 "set replica.release = \"atomic\", or remove this key",
             );
         }
@@ -125,8 +125,8 @@ impl Build<'_> {
     fn tablet_server(&mut self, root: &Section<'_>) -> TabletServerConfig {
         for foreign in ["source", "replica", "local", "log", "leader", "admin", "console"] {
             if root.get(foreign).is_some() {
-                let what = "does not belong in a tablet server's file (one with [tablet])";
-                self.faults.push(foreign, what, "keep the daemon's file and the tablet server's apart");
+                let message = "does not belong in a tablet server's file (one with [tablet])";
+                self.errors.push(foreign, message, "keep the daemon's file and the tablet server's apart");
             }
         }
         let tablet = root.section("tablet");
@@ -147,12 +147,12 @@ impl Build<'_> {
     fn tablet_names(&mut self, tablet: &Section<'_>) -> Vec<String> {
         let key = tablet.key("names");
         let names = tablet.names("names").unwrap_or_default();
-        if names.is_empty() && !self.faults.has(&key) {
-            self.faults.push(&key, "is missing", "name the tablets that this server holds: [\"r0\", \"r1\"]");
+        if names.is_empty() && !self.errors.has(&key) {
+            self.errors.push(&key, "is missing", "name the tablets that this server holds: [\"r0\", \"r1\"]");
         }
         let mut seen = BTreeMap::new();
         for (i, name) in names.iter().enumerate() {
-            self.name(name, &format!("{key}[{i}]"), &mut seen);
+            self.check_name(name, &format!("{key}[{i}]"), &mut seen);
         }
         names
     }
@@ -164,8 +164,8 @@ impl Build<'_> {
     fn memory_budget(&mut self, root: &Section<'_>) -> u64 {
         let bytes = self.size(root, "memory_budget", 512 << 20);
         if bytes < limits::MEMORY_BUDGET_MIN {
-            let what = format!("is below {} MiB", limits::MEMORY_BUDGET_MIN >> 20);
-            self.faults.push("memory_budget", what, "give more: batches of every stream must fit");
+            let message = format!("is below {} MiB", limits::MEMORY_BUDGET_MIN >> 20);
+            self.errors.push("memory_budget", message, "give more: batches of every stream must fit");
         }
         bytes
     }
@@ -173,34 +173,34 @@ impl Build<'_> {
     fn leader(&mut self, root: &Section<'_>, replica: &ReplicaConfig, data_dir: &std::path::Path) -> LeaderConfig {
         let section = root.section("leader");
         if section.table.is_some() && matches!(replica, ReplicaConfig::Embedded { .. } | ReplicaConfig::Postgres(_)) {
-            let what = "several processes cannot share tablets that are embedded in one";
-            self.faults.push("leader", what, "set replica.kind = \"grpc\"");
+            let message = "several processes cannot share tablets that are embedded in one";
+            self.errors.push("leader", message, "set replica.kind = \"grpc\"");
         }
         if section.text("url").is_some() {
             if section.get("listen").is_some() {
-                let what = "cannot be combined with leader.url";
-                self.faults.push("leader.listen", what, "serve the leader here (listen), or reach it elsewhere (url)");
+                let message = "cannot be combined with leader.url";
+                self.errors.push("leader.listen", message, "serve the leader here (listen), or reach it elsewhere (url)");
             }
             if root.get("log").is_some() {
-                self.faults.push(
+                self.errors.push(
                     "log",
                     "belongs to the transaction leader's process",
                     "remove it, or remove leader.url",
                 );
             }
             let (urls, tls) = self.http_urls(&section);
-            return LeaderConfig::At { urls, tls };
+            return LeaderConfig::Remote { urls, tls };
         }
         let listen = section.get("listen").map(|_| self.listen(&section, None));
-        LeaderConfig::Here { log: self.log(&root.section("log"), data_dir), listen }
+        LeaderConfig::InProcess { log: self.log(&root.section("log"), data_dir), listen }
     }
 
     fn tracing(&mut self, section: &Section<'_>) -> TracingConfig {
         let json = self.one_of(section, "format", &[("text", false), ("json", true)]);
         let filter = section.text("filter").map_or_else(|| TracingConfig::default().filter, str::to_owned);
         if let Err(TelemetryError::Filter { error, .. }) = telemetry::parse(&filter) {
-            let what = format!("is not a log filter: {error}");
-            self.faults.push(&section.key("filter"), what, "write as in \"info,untorn::source=debug\"");
+            let message = format!("is not a log filter: {error}");
+            self.errors.push(&section.key("filter"), message, "write as in \"info,untorn::source=debug\"");
         }
         TracingConfig { json, filter }
     }

@@ -1,30 +1,29 @@
-//! Every key of a configuration: its type, its default and what it is for. The check of a file's shape, the reading of
-//! environment variables and the table in the documentation all come from this one list.
+//! Every configuration key with its type, default and description. Validation of a file's structure, parsing of environment variables and the table in the documentation all derive from this list.
 
 use super::value;
 use std::borrow::Cow;
 use std::fmt::Write;
 
-/// What is logged where nobody says otherwise. The storage engine tells of every file that it opens.
+/// The default log filter. The storage engine is limited to warnings because it logs every file that it opens.
 pub const DEFAULT_FILTER: &str = "info,fjall=warn,lsm_tree=warn,tokio_postgres=warn,rskafka=off";
 
 /// The TOML type of a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     Text,
-    /// One of a few words, in any case.
+    /// One of a fixed set of words, case-insensitive.
     Word,
-    /// A file or folder.
+    /// A file or directory.
     Path,
     Integer,
     /// `true` or `false`.
     Flag,
-    /// An array of strings; names separated by commas in the environment.
+    /// An array of strings; comma-separated in the environment.
     Names,
 }
 
 impl Kind {
-    /// As people call it.
+    /// The type's name in error messages.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -38,27 +37,27 @@ impl Kind {
 
 #[derive(Clone, Copy, Debug)]
 pub struct ConfigKey {
-    /// Dotted, `[]` standing for the number of an array's entry: `source.tablets[].url`.
+    /// The dotted path, with `[]` in place of an array index: `source.tablets[].url`.
     pub path: &'static str,
     pub kind: Kind,
-    /// What stands when it is absent, as people read it.
+    /// A human-readable description of the default.
     pub default: &'static str,
-    /// What it is for.
-    pub about: &'static str,
+    /// The description in the documentation.
+    pub description: &'static str,
 }
 
 impl ConfigKey {
     /// Whether its value is a size or a duration.
     pub(super) fn has_unit(&self) -> bool {
-        let examples = self.about.split('`').skip(1).step_by(2).chain([self.default]);
+        let examples = self.description.split('`').skip(1).step_by(2).chain([self.default]);
         let mut examples =
             examples.filter(|example| value::size(example).is_some() || value::duration(example).is_some());
         examples.next().is_some()
     }
 }
 
-const fn key(path: &'static str, kind: Kind, default: &'static str, about: &'static str) -> ConfigKey {
-    ConfigKey { path, kind, default, about }
+const fn key(path: &'static str, kind: Kind, default: &'static str, description: &'static str) -> ConfigKey {
+    ConfigKey { path, kind, default, description }
 }
 
 use Kind::{Flag, Integer, Names, Path, Text, Word};
@@ -375,40 +374,39 @@ pub const KEYS: &[ConfigKey] = &[
     key("tracing.filter", Text, DEFAULT_FILTER, "Log filter, such as `info,untorn::source=debug`"),
 ];
 
-/// Arrays with two names: an ordinary PostgreSQL server is a server to people, what a CDC service or a tablet server has is a tablet.
-/// The first one stands in [`KEYS`].
-pub const ENTRIES: [(&str, [&str; 2]); 2] = [("source", ["servers", "tablets"]), ("replica", ["tablets", "servers"])];
+/// Arrays that have two accepted names: users call an ordinary PostgreSQL server a server, while a CDC service or a tablet server has tablets. The first name is the one used in [`KEYS`].
+pub const ARRAY_ALIASES: [(&str, [&str; 2]); 2] = [("source", ["servers", "tablets"]), ("replica", ["tablets", "servers"])];
 
-/// A path by the names that [`KEYS`] has.
-fn as_listed(path: &str) -> Cow<'_, str> {
-    for (section, [listed, other]) in ENTRIES {
-        let below = path
+/// Rewrites a path to use the array names in [`KEYS`].
+fn canonical_path(path: &str) -> Cow<'_, str> {
+    for (section, [listed, other]) in ARRAY_ALIASES {
+        let suffix = path
             .strip_prefix(section)
             .and_then(|rest| rest.strip_prefix('.'))
             .and_then(|rest| rest.strip_prefix(other));
-        if let Some(rest) = below.filter(|rest| rest.is_empty() || rest.starts_with(['.', '['])) {
+        if let Some(rest) = suffix.filter(|rest| rest.is_empty() || rest.starts_with(['.', '['])) {
             return Cow::Owned(format!("{section}.{listed}{rest}"));
         }
     }
     Cow::Borrowed(path)
 }
 
-/// The key of this path, `[]` standing for an entry's number.
+/// Returns the key with this path, in which `[]` replaces any array index.
 #[must_use]
 pub fn find(path: &str) -> Option<&'static ConfigKey> {
-    let path = &*as_listed(path);
+    let path = &*canonical_path(path);
     KEYS.iter().find(|key| key.path == path)
 }
 
-/// Whether keys lie below this path.
+/// Whether there are keys under this path.
 #[must_use]
 pub fn is_section(path: &str) -> bool {
-    let path = &*as_listed(path);
+    let path = &*canonical_path(path);
     KEYS.iter().any(|key| key.path.strip_prefix(path).is_some_and(|rest| rest.starts_with('.')))
 }
 
-/// The one section that has a key of this name; none where there are several.
-pub(super) fn elsewhere(name: &str) -> Option<&'static str> {
+/// Returns the only section that has a key with this name, or `None` if there are several.
+pub(super) fn section_of(name: &str) -> Option<&'static str> {
     let section = |key: &ConfigKey| match key.path.rsplit_once('.') {
         Some((section, last)) => (last == name).then_some(section),
         None => (key.path == name).then_some(""),
@@ -417,18 +415,18 @@ pub(super) fn elsewhere(name: &str) -> Option<&'static str> {
     sections.next().filter(|found| sections.next().is_none() && !found.ends_with(']'))
 }
 
-/// The names that may stand directly below a section (`""` is the file itself).
+/// Returns the names that are allowed directly in a section (`""` is the top level).
 #[must_use]
-pub fn names_below(section: &str) -> Vec<&'static str> {
-    let section = &*as_listed(section);
+pub fn child_names(section: &str) -> Vec<&'static str> {
+    let section = &*canonical_path(section);
     let mut names: Vec<&str> = Vec::new();
     for key in KEYS {
-        let below = if section.is_empty() {
+        let suffix = if section.is_empty() {
             Some(key.path)
         } else {
             key.path.strip_prefix(section).and_then(|rest| rest.strip_prefix('.'))
         };
-        let name = below.map(|rest| rest.split(['.', '[']).next().unwrap_or(rest));
+        let name = suffix.map(|rest| rest.split(['.', '[']).next().unwrap_or(rest));
         if let Some(name) = name.filter(|name| !names.contains(name)) {
             names.push(name);
         }
@@ -442,7 +440,7 @@ pub fn markdown() -> String {
     let mut out = String::from("| key | type | default | what it is for |\n|---|---|---|---|\n");
     for key in KEYS {
         // Writing to a string cannot fail.
-        let _ = writeln!(out, "| `{}` | {} | {} | {} |", key.path, key.kind.name(), key.default, key.about);
+        let _ = writeln!(out, "| `{}` | {} | {} | {} |", key.path, key.kind.name(), key.default, key.description);
     }
     out
 }

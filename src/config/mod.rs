@@ -1,20 +1,18 @@
-//! The configuration: a TOML file, each key also as `UNTORN__SECTION__KEY` in the environment.
+//! The configuration: a TOML file, in which every key can also be set in the environment as `UNTORN__SECTION__KEY`.
 //!
-//! Types in files are strict, an unknown key is a fault, and all faults are told at once, each with its dotted key and
-//! how to mend it ([`Faults`]). [`keys::KEYS`] is the one list of keys; [`Configuration::load`] makes the typed
-//! configuration below from a file, and what it hands out needs no further check of its own shape.
+//! Types in files are strict and unknown keys are errors. All errors are reported together, each with its dotted key and a remedy ([`ConfigErrors`]). [`keys::KEYS`] is the single list of keys. [`Configuration::load`] builds the typed configuration below from a file; its result needs no further structural validation.
 
 mod build;
-mod fault;
+mod error;
 pub mod keys;
 pub mod pgdog;
-mod place;
+mod location;
 mod text;
 mod tree;
 pub mod value;
 
 pub use crate::access::Secret;
-pub use fault::{Fault, Faults};
+pub use error::{ConfigError, ConfigErrors};
 pub use value::Vars;
 
 use crate::access::{ClientFiles, Grant, Keyring, ServerFiles};
@@ -23,7 +21,7 @@ use crate::source::cdc::{CdcSource, CdcTablet};
 use crate::source::postgres::TableRules;
 use crate::tablet::postgres::servers::{Placement, ServerTables, Sharded};
 use crate::txn_log::EngineConfig;
-use place::Places;
+use location::PathResolver;
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -43,31 +41,31 @@ pub enum Configuration {
 pub struct DaemonConfig {
     /// The file that it was read from.
     pub file: Option<PathBuf>,
-    /// Folder of the log and of embedded tablets.
+    /// The directory of the transaction log and of embedded tablets.
     pub data_dir: PathBuf,
-    /// Bound, in bytes, on what batches in work may take.
+    /// The memory limit, in bytes, for batches in progress.
     pub memory_budget: u64,
     /// Where streams come from.
     pub source: SourceConfig,
-    /// The streams that this process pulls, by name; each stands in `source`.
+    /// The names of the streams that this process pulls. Each is defined in `source`.
     pub poll: Vec<String>,
     pub replica: ReplicaConfig,
-    /// How a source without a common clock is decided.
-    pub release: ReleaseConfig,
-    /// How long a part of a marked transaction may take, if that is set.
+    /// The commit order for a source without a common clock.
+    pub order: CommitOrderConfig,
+    /// How long a part of a marked transaction may take to arrive, if configured.
     pub parts_within: Option<Duration>,
-    /// How long embedded tablets keep old versions.
+    /// How long embedded tablets retain old versions.
     pub history: Duration,
-    /// Bytes of rows that they keep in memory for readers.
+    /// The size in bytes of the embedded tablets' row cache.
     pub read_cache: u64,
     pub local: crate::coordinator::LocalSettings,
-    /// Who owns the transaction records.
+    /// Where the transaction leader runs.
     pub leader: LeaderConfig,
     /// Where status, explain and scan are served.
     pub admin: Listen,
     /// Where metrics are served.
     pub metrics: Listen,
-    /// `None` where it is off.
+    /// `None` if the console is disabled.
     pub console: Option<ConsoleConfig>,
     /// What is logged, and how.
     pub tracing: TracingConfig,
@@ -75,17 +73,17 @@ pub struct DaemonConfig {
 
 #[derive(Clone, PartialEq, Debug)]
 pub struct TabletServerConfig {
-    /// Folder of its tablets.
+    /// The directory of the tablets.
     pub data_dir: PathBuf,
     /// Where TabletService and CdcService are served.
     pub listen: Listen,
-    /// The tablets that it holds; at least one, each once.
+    /// The names of the server's tablets: at least one, without duplicates.
     pub names: Vec<String>,
-    /// How long its tablets keep old versions.
+    /// How long the tablets retain old versions.
     pub history: Duration,
-    /// Bytes of rows that they keep in memory for readers.
+    /// The size in bytes of the tablets' row cache.
     pub read_cache: u64,
-    /// Bytes of WAL kept at most, per tablet, for readers that have not acknowledged.
+    /// The maximum bytes of WAL retained per tablet for readers that have not acknowledged it.
     pub wal_retention: u64,
     /// Where metrics are served, if anywhere.
     pub metrics: Option<Listen>,
@@ -96,7 +94,7 @@ pub struct TabletServerConfig {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Listen {
     pub address: SocketAddr,
-    /// Its TLS, and who may call; without it the listener is open.
+    /// TLS and access control. Without it, the listener accepts any client.
     pub tls: Option<ListenTls>,
 }
 
@@ -108,18 +106,18 @@ impl fmt::Display for Listen {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ConsoleConfig {
-    /// For PostgreSQL's protocol.
+    /// The address for the PostgreSQL protocol.
     pub listen: Option<SocketAddr>,
-    /// For HTTP and WebSocket.
+    /// The address for HTTP and WebSocket.
     pub http: Option<SocketAddr>,
-    /// Of both.
+    /// TLS for both listeners.
     pub tls: Option<ServerFiles>,
     pub users_file: Option<PathBuf>,
-    /// The roles of users, and of names in certificates. Without TLS and users anybody may do everything.
+    /// The roles of users and of certificate names. Without TLS and users, every client has full access.
     pub grants: Vec<Grant>,
-    /// Bytes that all queries together may hold.
+    /// The memory limit, in bytes, for all queries together.
     pub query_memory: u64,
-    /// What the whole configuration sets, by dotted key, without secrets: for `SHOW CONFIG`.
+    /// Every configured key in dotted form with its value, without secrets, for `SHOW CONFIG`.
     pub keys: Vec<(String, String)>,
 }
 
@@ -139,33 +137,33 @@ impl Default for ConsoleConfig {
 }
 
 impl ConsoleConfig {
-    /// Where it listens, by key.
+    /// Returns the listen addresses, each with its configuration key.
     pub fn addresses(&self) -> impl Iterator<Item = (&'static str, SocketAddr)> {
         let all = [("console.listen", self.listen), ("console.http", self.http)];
         all.into_iter().filter_map(|(key, address)| Some((key, address?)))
     }
 }
 
-/// A listener's TLS, and who may call.
+/// A listener's TLS files and access control.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ListenTls {
-    /// Its files; they were of use when the configuration was read.
+    /// The TLS files. They were valid when the configuration was read.
     pub files: ServerFiles,
-    /// Who may call; at least one.
+    /// The authorized clients; at least one.
     pub grants: Vec<Grant>,
 }
 
 /// Where streams come from.
 #[derive(Clone, PartialEq, Debug)]
 pub enum SourceConfig {
-    /// Nowhere: a replica without a source, or the transaction leader of pullers that name their streams themselves.
+    /// No source: a replica without one, or a transaction leader whose remote pullers name their own streams.
     None,
     Postgres(PostgresSourceConfig),
     Cdc(Vec<CdcTabletConfig>),
 }
 
 impl SourceConfig {
-    /// Where the streams stand in the file.
+    /// The configuration key under which the streams are listed.
     #[must_use]
     pub fn key(&self) -> &str {
         match self {
@@ -188,18 +186,17 @@ impl SourceConfig {
 /// PostgreSQL servers as a source.
 #[derive(Clone, PartialEq, Debug)]
 pub struct PostgresSourceConfig {
-    /// Which part of a gid names the transaction: `citus`, `xa`, or a regular expression with a group `txn`, which
-    /// compiles. `None` is the whole gid.
+    /// Which part of a gid identifies the transaction: `citus`, `xa`, or a valid regular expression with a group `txn`. `None` means the entire gid.
     pub gid_pattern: Option<String>,
     /// How far the servers' clocks may differ.
     pub clock_skew: Duration,
-    /// Bytes a second that a copy reads from one server at most; `None`: as many as it gives.
+    /// The maximum bytes per second that a copy reads from one server. `None` means unlimited.
     pub copy_rate: Option<u64>,
-    /// Tables of one server that are copied at once; at least 1.
+    /// How many tables of one server are copied in parallel; at least 1.
     pub copy_parallel: usize,
-    /// The databases, one a stream; at least one.
+    /// The databases, one per stream; at least one.
     pub tablets: Vec<PostgresTabletConfig>,
-    /// Where they stand in the file: `source.servers`, or `source.tablets`.
+    /// The configuration key under which they are listed: `source.servers` or `source.tablets`.
     pub key: String,
 }
 
@@ -207,9 +204,9 @@ pub struct PostgresSourceConfig {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PostgresTabletConfig {
     pub name: String,
-    /// `postgres://…`, perhaps with a password.
+    /// `postgres://…`, possibly with a password.
     pub url: Secret,
-    /// The file that holds its password; readable and not empty when the configuration was read.
+    /// The password file. It was readable and not empty when the configuration was read.
     pub password_file: Option<PathBuf>,
     pub publication: String,
     pub slot: String,
@@ -221,19 +218,19 @@ pub struct PostgresTabletConfig {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CdcTabletConfig {
     pub name: String,
-    /// Where the tablet may be: each `http://host:port`, or each `https://host:port`.
+    /// The tablet's candidate addresses: either all `http://host:port` or all `https://host:port`.
     pub urls: Vec<String>,
-    /// The certificates to reach it with; there with `https`.
+    /// The client's TLS files; present with `https`.
     pub tls: Option<ClientFiles>,
     /// The tablet's name at the service.
     pub tablet: String,
 }
 
 impl CdcTabletConfig {
-    /// The sources of these entries. To be called within a tokio runtime.
+    /// Builds the sources for these entries. Must be called within a tokio runtime.
     ///
     /// # Errors
-    /// A certificate cannot be loaded, or an address is none.
+    /// Fails if a certificate cannot be loaded or an address is invalid.
     pub fn sources(entries: &[Self], keys: &mut Keyring) -> Result<Vec<CdcSource>, String> {
         let loaded = entries.iter().cloned().map(|Self { name, urls, tls, tablet }| {
             let keys = tls.map(|files| keys.client(files)).transpose().map_err(|error| error.to_string())?;
@@ -247,7 +244,7 @@ impl CdcTabletConfig {
 pub enum ReplicaConfig {
     /// Tablets in this process.
     Embedded {
-        /// How many; at least one.
+        /// At least one.
         tablet_count: u32,
     },
     /// Tablet servers; at least one tablet.
@@ -258,17 +255,17 @@ pub enum ReplicaConfig {
 /// A PostgreSQL database as the replica.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PostgresReplicaConfig {
-    /// The servers; at least one, where there is no fault.
+    /// The servers; at least one in a valid configuration.
     pub servers: Vec<PostgresServerConfig>,
-    /// Where they stand in the file: `replica.servers`, or `replica.tablets`.
+    /// The configuration key under which they are listed: `replica.servers` or `replica.tablets`.
     pub key: String,
-    /// The tables whose rows several of them share.
+    /// The tables whose rows are distributed across several servers.
     pub sharded: Vec<Sharded>,
-    /// Whether a commit waits until the server has it on disk.
+    /// Whether a commit waits until the server has flushed it to disk.
     pub synchronous_commit: bool,
-    /// Whether tables that it lacks are created.
+    /// Whether missing tables are created.
     pub create_tables: bool,
-    /// Whether columns that it lacks are added.
+    /// Whether missing columns are added.
     pub add_columns: bool,
 }
 
@@ -276,16 +273,16 @@ pub struct PostgresReplicaConfig {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PostgresServerConfig {
     pub name: String,
-    /// `postgres://…`, perhaps with a password.
+    /// `postgres://…`, possibly with a password.
     pub url: Secret,
-    /// The file that holds its password; readable and not empty when the configuration was read.
+    /// The password file. It was readable and not empty when the configuration was read.
     pub password_file: Option<PathBuf>,
-    /// What it is to have.
+    /// The tables that this server stores.
     pub tables: ServerTables,
 }
 
 impl PostgresReplicaConfig {
-    /// Its name in the log's map: those of its servers.
+    /// The replica's name in the transaction log's tablet map: its server names, joined with `+`.
     #[must_use]
     pub fn name(&self) -> String {
         let names: Vec<&str> = self.servers.iter().map(|server| server.name.as_str()).collect();
@@ -303,51 +300,50 @@ impl PostgresReplicaConfig {
 /// One tablet at a tablet server.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GrpcTabletConfig {
-    /// Its name at the server, and in the log's map.
+    /// The tablet's name at the server and in the transaction log's tablet map.
     pub name: String,
     /// `http://host:port`, or `https://host:port`.
     pub url: String,
-    /// The certificates to reach it with; there with `https`.
+    /// The client's TLS files; present with `https`.
     pub tls: Option<ClientFiles>,
-    /// The lowest value of the first key column that it holds. Given for every tablet but the first, rising, or for
-    /// none: then the map is cut by hash.
+    /// The lowest value of the first key column that this tablet stores. Either set in ascending order on every tablet except the first, or on none, in which case keys are partitioned by hash.
     pub from_key: Option<String>,
 }
 
-/// How transactions of a source without a common clock are decided; a `cdc` source has one and ignores it.
+/// The order in which transactions of a source without a common clock are decided. A `cdc` source has a common clock and ignores this.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum ReleaseConfig {
-    /// The largest consistent cut, again and again.
+pub enum CommitOrderConfig {
+    /// Repeatedly commits the largest consistent cut.
     #[default]
     Ordered,
     Atomic,
 }
 
 impl DaemonConfig {
-    /// How the log of this source decides. Without a source there is nothing to decide: as with a common clock.
+    /// The commit order for this source. Without a source there is nothing to order, so that case is treated like a common clock.
     #[must_use]
     pub fn commit_order(&self) -> CommitOrder {
-        match (&self.source, self.release) {
+        match (&self.source, self.order) {
             (SourceConfig::None | SourceConfig::Cdc(_), _) => CommitOrder::CommonClock,
-            (SourceConfig::Postgres(_), ReleaseConfig::Ordered) => CommitOrder::Ordered,
-            (SourceConfig::Postgres(_), ReleaseConfig::Atomic) => CommitOrder::Atomic,
+            (SourceConfig::Postgres(_), CommitOrderConfig::Ordered) => CommitOrder::Ordered,
+            (SourceConfig::Postgres(_), CommitOrderConfig::Atomic) => CommitOrder::Atomic,
         }
     }
 }
 
-/// Who owns the transaction records.
+/// Where the transaction leader runs.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LeaderConfig {
-    Here {
+    InProcess {
         log: EngineConfig,
-        /// Where it is served to pullers in other processes.
+        /// Where the leader is served to pullers in other processes.
         listen: Option<Listen>,
     },
-    /// Another process: this one only pulls streams.
-    At {
-        /// The daemons that may lead: each `http://host:port`, or each `https://host:port`.
+    /// In another process. This process only pulls streams.
+    Remote {
+        /// The daemons that may be the leader: either all `http://host:port` or all `https://host:port`.
         urls: Vec<String>,
-        /// The certificates to reach it with; there with `https`.
+        /// The client's TLS files; present with `https`.
         tls: Option<ClientFiles>,
     },
 }
@@ -355,9 +351,9 @@ pub enum LeaderConfig {
 /// What is logged, and how.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TracingConfig {
-    /// One JSON object a line instead of text.
+    /// Whether to log one JSON object per line instead of text.
     pub json: bool,
-    /// Directives as tracing-subscriber's `EnvFilter` reads them.
+    /// Directives in the syntax of tracing-subscriber's `EnvFilter`.
     pub filter: String,
 }
 
@@ -368,49 +364,48 @@ impl Default for TracingConfig {
 }
 
 impl Configuration {
-    /// Reads a file and lays the environment over it.
+    /// Reads a file and applies overrides from the environment.
     ///
     /// # Errors
-    /// Every fault of the file, the environment and the password files, at once.
-    pub fn load(path: &Path, vars: &Vars) -> Result<Self, Faults> {
-        let fault = |what: String, mend| Faults::one(&path.display().to_string(), what, mend);
+    /// Returns all errors in the file, the environment and the password files together.
+    pub fn load(path: &Path, vars: &Vars) -> Result<Self, ConfigErrors> {
+        let file_error = |message: String, remedy| ConfigErrors::one(&path.display().to_string(), message, remedy);
         let bytes = std::fs::read(path).map_err(|error| {
-            fault(
+            file_error(
                 format!("cannot be read: {error}"),
                 "name a file with --config, or make one: untorn config > untorn.toml",
             )
         })?;
-        let text = text::decode(bytes).map_err(|what| fault(what, "save it as UTF-8"))?;
-        let mut configuration = Self::read(&text, vars, &Places::new(Some(path), vars))?;
+        let text = text::decode(bytes).map_err(|message| file_error(message, "save it as UTF-8"))?;
+        let mut configuration = Self::read(&text, vars, &PathResolver::new(Some(path), vars))?;
         if let Self::Daemon(config) = &mut configuration {
             config.file = Some(path.to_owned());
         }
         Ok(configuration)
     }
 
-    /// Reads a file's text and lays the environment over it. `vars` are all variables: libpq's own (`PGPASSFILE`) count
-    /// as credentials.
+    /// Parses a file's text and applies overrides from the environment. `vars` is the entire environment, because libpq's variables (`PGPASSFILE`) count as credentials.
     ///
     /// # Errors
-    /// As [`Configuration::load`].
-    pub fn parse(text: &str, vars: &Vars) -> Result<Self, Faults> {
-        Self::read(text, vars, &Places::new(None, vars))
+    /// The same as for [`Configuration::load`].
+    pub fn parse(text: &str, vars: &Vars) -> Result<Self, ConfigErrors> {
+        Self::read(text, vars, &PathResolver::new(None, vars))
     }
 
-    fn read(text: &str, vars: &Vars, places: &Places) -> Result<Self, Faults> {
-        let mut faults = Faults::default();
-        let tree = tree::read(text, vars, places, &mut faults)?;
-        build::configuration(&tree, vars, faults)
+    fn read(text: &str, vars: &Vars, paths: &PathResolver) -> Result<Self, ConfigErrors> {
+        let mut errors = ConfigErrors::default();
+        let tree = tree::read(text, vars, paths, &mut errors)?;
+        build::configuration(&tree, vars, errors)
     }
 
-    /// The daemon's configuration.
+    /// Returns the daemon's configuration.
     ///
     /// # Errors
-    /// A tablet server's file.
-    pub fn daemon(self) -> Result<DaemonConfig, Faults> {
+    /// Fails if the file configures a tablet server.
+    pub fn daemon(self) -> Result<DaemonConfig, ConfigErrors> {
         match self {
             Self::Daemon(config) => Ok(*config),
-            Self::TabletServer(_) => Err(Faults::one(
+            Self::TabletServer(_) => Err(ConfigErrors::one(
                 "tablet",
                 "belongs to a tablet server",
                 "start it with `untorn tablet`, or remove [tablet]",
@@ -418,14 +413,14 @@ impl Configuration {
         }
     }
 
-    /// The tablet server's configuration.
+    /// Returns the tablet server's configuration.
     ///
     /// # Errors
-    /// A daemon's file.
-    pub fn tablet_server(self) -> Result<TabletServerConfig, Faults> {
+    /// Fails if the file configures a daemon.
+    pub fn tablet_server(self) -> Result<TabletServerConfig, ConfigErrors> {
         match self {
             Self::TabletServer(config) => Ok(*config),
-            Self::Daemon(_) => Err(Faults::one(
+            Self::Daemon(_) => Err(ConfigErrors::one(
                 "tablet",
                 "is missing",
                 "write [tablet] with listen and names, or start it with `untorn run`",
@@ -434,7 +429,7 @@ impl Configuration {
     }
 }
 
-/// The process's environment. Variables that are not Unicode are left out: no key and no value of ours can be one.
+/// Returns the process's environment. Non-Unicode variables are skipped, since they cannot be a valid key or value.
 #[must_use]
 pub fn process_vars() -> Vars {
     std::env::vars_os()

@@ -5,10 +5,10 @@ fn vars(pairs: &[(&str, &str)]) -> Vars {
     pairs.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
-fn faults(text: &str) -> Vec<String> {
+fn errors_of(text: &str) -> Vec<String> {
     match Configuration::parse(text, &Vars::new()) {
         Ok(_) => Vec::new(),
-        Err(faults) => faults.list().iter().map(ToString::to_string).collect(),
+        Err(errors) => errors.list().iter().map(ToString::to_string).collect(),
     }
 }
 
@@ -19,7 +19,7 @@ fn daemon(text: &str, pairs: &[(&str, &str)]) -> DaemonConfig {
 const SAMPLE: &str = include_str!("../../docs/untorn.sample.toml");
 
 #[test]
-fn the_sample_has_no_fault_and_every_key() {
+fn the_sample_is_valid_and_has_every_key() {
     let config = daemon(SAMPLE, &[]);
     assert_eq!(config.source.names(), ["shard-a", "shard-b"]);
     assert_eq!(config.poll, ["shard-a", "shard-b"]);
@@ -27,20 +27,20 @@ fn the_sample_has_no_fault_and_every_key() {
     assert!(!SAMPLE.contains("\ngid_pattern"), "a pattern turns off those of the known coordinators");
     for key in keys::KEYS {
         let name = key.path.rsplit('.').next().unwrap();
-        let shown = SAMPLE.lines().any(|line| {
+        let is_listed = SAMPLE.lines().any(|line| {
             let line = line.trim_start_matches("# ");
             line.starts_with(&format!("{name} = "))
         });
-        assert!(shown, "{} is not in the sample", key.path);
+        assert!(is_listed, "{} is not in the sample", key.path);
     }
 }
 
 #[test]
-fn a_file_with_only_a_folder_is_a_replica_without_a_source() {
+fn a_file_with_only_data_dir_is_a_replica_without_a_source() {
     let config = daemon("data_dir = 'd'", &[]);
     assert_eq!(config.source, SourceConfig::None);
     assert_eq!(config.replica, ReplicaConfig::Embedded { tablet_count: 3 });
-    assert_eq!(config.leader, LeaderConfig::Here { log: EngineConfig::Sled { dir: "d/log".into() }, listen: None });
+    assert_eq!(config.leader, LeaderConfig::InProcess { log: EngineConfig::Sled { dir: "d/log".into() }, listen: None });
     assert_eq!(config.admin.to_string(), "127.0.0.1:7100");
     assert_eq!(config.metrics.to_string(), "127.0.0.1:9464");
     assert_eq!(config.memory_budget, 512 << 20);
@@ -48,7 +48,7 @@ fn a_file_with_only_a_folder_is_a_replica_without_a_source() {
 }
 
 #[test]
-fn every_fault_is_told_at_once() {
+fn all_errors_are_reported_together() {
     let text = r#"
         data_dir = 7
         memory_budget = "512 pages"
@@ -94,7 +94,7 @@ fn every_fault_is_told_at_once() {
         format = "xml"
         filter = "untorn=loud"
     "#;
-    let told = faults(text);
+    let reported = errors_of(text);
     let expected = [
         "data_dir: must be a string, not an integer; put it in quotes",
         "colour: is not a key that untorn knows; remove it, or write one of: data_dir, memory_budget, source, replica, \
@@ -140,14 +140,14 @@ fn every_fault_is_told_at_once() {
         "tracing.filter: is not a log filter: error parsing level filter: expected one of \"off\", \"error\", \"warn\", \"info\", \
          \"debug\", \"trace\", or a number 0-5; write as in \"info,untorn::source=debug\"",
     ];
-    for fault in expected {
-        assert!(told.contains(&fault.to_owned()), "missing: {fault}\ntold:\n{}", told.join("\n"));
+    for error in expected {
+        assert!(reported.contains(&error.to_owned()), "missing: {error}\ntold:\n{}", reported.join("\n"));
     }
-    assert_eq!(told.len(), expected.len(), "told:\n{}", told.join("\n"));
+    assert_eq!(reported.len(), expected.len(), "told:\n{}", reported.join("\n"));
 }
 
 #[test]
-fn one_fault_each() {
+fn each_mistake_gives_one_error() {
     let postgres = "data_dir = 'd'\n[source]\nkind = 'postgres'\n";
     let cdc = "data_dir = 'd'\n[source]\nkind = 'cdc'\n";
     let shards = format!(
@@ -319,10 +319,10 @@ fn one_fault_each() {
             "tablet.listen: is missing",
         ),
     ];
-    for (what, text, expected) in table {
-        let told = faults(text);
-        assert!(told.len() == 1 && told[0].starts_with(expected), "{what}: {told:?}");
-        assert!(told[0].contains("; "), "{what}: says how to mend it");
+    for (case, text, expected) in table {
+        let reported = errors_of(text);
+        assert!(reported.len() == 1 && reported[0].starts_with(expected), "{case}: {reported:?}");
+        assert!(reported[0].contains("; "), "{case}: says how to mend it");
     }
 }
 
@@ -332,7 +332,7 @@ const P: &str = "[[replica.tablets]]\nname='p'\nurl='postgres://u@localhost/app'
 const S: &str = "[[replica.tablets]]\nname='r1'\nurl='http://127.0.0.1:2'\n";
 
 #[test]
-fn what_people_write_is_understood() {
+fn common_spellings_are_accepted() {
     let config = daemon(
         &format!("data_dir='d'\nmemory_budget='1GB'\nsource.kind='PostgreSQL'\n{A}[replica]\nrelease='Atomic'"),
         &[("UNTORN__TRACING__FORMAT", "JSON")],
@@ -342,7 +342,7 @@ fn what_people_write_is_understood() {
 }
 
 #[test]
-fn mistakes_get_the_remedy_that_fits() {
+fn mistakes_get_a_specific_remedy() {
     let cases = [
         ("data_dir='d'\nmemory_budget=536870912", "with its unit, in quotes"),
         ("[metrics]\ndata_dir='d'", "data_dir belongs above the first [section]"),
@@ -352,17 +352,17 @@ fn mistakes_get_the_remedy_that_fits() {
         ("data_dir='$HOME/untorn'", "begins with a variable"),
     ];
     for (text, remedy) in cases {
-        assert!(faults(text)[0].contains(remedy), "{text}: {:?}", faults(text));
+        assert!(errors_of(text)[0].contains(remedy), "{text}: {:?}", errors_of(text));
     }
-    let told = faults("data_dir = 'd'\nurl = postgres://u:hunter2@h/app");
-    assert!(told[0].starts_with("line 2: is not TOML (url =): ") && !told[0].contains("hunter2"), "{told:?}");
+    let reported = errors_of("data_dir = 'd'\nurl = postgres://u:hunter2@h/app");
+    assert!(reported[0].starts_with("line 2: is not TOML (url =): ") && !reported[0].contains("hunter2"), "{reported:?}");
     for line in ["url: postgres://u:hunter2@h/d", "'postgres://u:hunter2@h/d?sslmode=require'"] {
-        assert!(!faults(line)[0].contains("hunter2"), "{line}");
+        assert!(!errors_of(line)[0].contains("hunter2"), "{line}");
     }
 }
 
 #[test]
-fn the_environment_lies_over_the_file() {
+fn the_environment_overrides_the_file() {
     let config = daemon(
         "data_dir = 'd'\n[replica]\ntablet_count = 3\n",
         &[
@@ -400,7 +400,7 @@ fn servers_may_be_called_tablets() {
     assert_eq!(keys, "source.tabletsreplica.tablets");
     let renamed = file.replace("source.tablets", "source.servers").replace("replica.tablets", "replica.servers");
     assert_eq!(parse(&renamed, &[]), (sources, replicas, "source.serversreplica.servers".to_owned()));
-    // A variable means the entry, whichever word it has.
+    // A variable addresses the same entry under either array name.
     for word in ["SERVERS", "TABLETS"] {
         let slot = format!("UNTORN__SOURCE__{word}__0__SLOT");
         for file in [&file, &renamed] {
@@ -408,20 +408,20 @@ fn servers_may_be_called_tablets() {
         }
     }
     let both = format!("{file}{}", A.replace("tablets", "servers"));
-    let faults = Configuration::parse(&both, &vars(&[])).unwrap_err().to_string();
-    assert!(faults.contains("source.tablets: means the same as source.servers, and both are there"), "{faults}");
+    let errors = Configuration::parse(&both, &vars(&[])).unwrap_err().to_string();
+    assert!(errors.contains("source.tablets: means the same as source.servers, and both are there"), "{errors}");
 }
 
 #[test]
-fn faults_of_the_environment_name_the_variable() {
+fn errors_in_the_environment_name_the_variable() {
     let pairs = [
         ("UNTORN__REPLICA__TABLET_COUNT", "three"),
         ("UNTORN__REPLICA__COLOUR", "red"),
         ("UNTORN__SOURCE__TABLETS__1__NAME", "b"),
     ];
-    let faults = Configuration::parse("data_dir = 'd'", &vars(&pairs)).unwrap_err().to_string();
+    let errors = Configuration::parse("data_dir = 'd'", &vars(&pairs)).unwrap_err().to_string();
     assert_eq!(
-        faults,
+        errors,
         "replica.colour: is not a key that untorn knows (from UNTORN__REPLICA__COLOUR); unset the variable\n\
          replica.tablet_count: must be an integer (from UNTORN__REPLICA__TABLET_COUNT); correct the variable\n\
          source.tablets[1].name: names entry 1, and there are only 0; number the entries from 0 without gaps"
@@ -430,8 +430,8 @@ fn faults_of_the_environment_name_the_variable() {
 
 #[test]
 fn credentials_may_come_from_a_file_or_from_libpq() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("password");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("password");
     std::fs::write(&file, "hunter2\n").unwrap();
     let tablet = |more: &str| {
         let url = "postgres://u@10.0.0.1/app?sslmode=verify-full";
@@ -442,22 +442,22 @@ fn credentials_may_come_from_a_file_or_from_libpq() {
     let SourceConfig::Postgres(source) = &config.source else { panic!("{config:?}") };
     assert_eq!(source.tablets[0].password_file.as_deref(), Some(file.as_path()));
     std::fs::write(&file, "\n").unwrap();
-    assert!(faults(&with_file)[0].starts_with("source.tablets[0].password_file: "));
+    assert!(errors_of(&with_file)[0].starts_with("source.tablets[0].password_file: "));
     let in_url = daemon(&tablet("").replace("u@", "u:hunter2@"), &[]);
     assert!(!format!("{in_url:?}").contains("hunter2"), "a password is never printed");
 
-    assert_eq!(faults(&tablet("")).len(), 1);
+    assert_eq!(errors_of(&tablet("")).len(), 1);
     daemon(&tablet(""), &[("PGPASSFILE", "/etc/untorn/pgpass")]);
     daemon(&tablet("insecure = true"), &[]);
 }
 
 #[test]
-fn tls_needs_its_files_and_names_for_those_who_call() {
-    let folder = tempfile::tempdir().unwrap();
-    let own = rcgen::generate_simple_self_signed(vec!["untorn.example".into()]).unwrap();
-    let [cert, key, other] = ["cert", "key", "other"].map(|name| folder.path().join(name).display().to_string());
-    std::fs::write(&cert, own.cert.pem()).unwrap();
-    std::fs::write(&key, own.signing_key.serialize_pem()).unwrap();
+fn tls_needs_its_files_and_client_identities() {
+    let dir = tempfile::tempdir().unwrap();
+    let generated = rcgen::generate_simple_self_signed(vec!["untorn.example".into()]).unwrap();
+    let [cert, key, other] = ["cert", "key", "other"].map(|name| dir.path().join(name).display().to_string());
+    std::fs::write(&cert, generated.cert.pem()).unwrap();
+    std::fs::write(&key, generated.signing_key.serialize_pem()).unwrap();
     std::fs::write(&other, rcgen::KeyPair::generate().unwrap().serialize_pem()).unwrap();
     let admin = |more: &str| format!("data_dir='d'\n[admin]\nlisten='0.0.0.0:7100'\n{more}");
     let files = format!("tls = {{ cert = '{cert}', key = '{key}', client_ca = '{cert}' }}\n");
@@ -470,7 +470,7 @@ fn tls_needs_its_files_and_names_for_those_who_call() {
         format!("data_dir='d'\n[replica]\nkind='grpc'\n[[replica.tablets]]\n{entry}\n")
     };
     let good = format!("ca = '{cert}', cert = '{cert}', key = '{key}', server_name = 'untorn.example'");
-    assert!(faults(&replica(&good)).is_empty());
+    assert!(errors_of(&replica(&good)).is_empty());
 
     let table: &[(&str, String, &str)] = &[
         ("nobody named", admin(&files), "admin.access: is missing"),
@@ -512,9 +512,9 @@ fn tls_needs_its_files_and_names_for_those_who_call() {
             "replica.tablets[0].tls.cert: is missing",
         ),
     ];
-    for (what, text, expected) in table {
-        let told = faults(text);
-        assert!(told.len() == 1 && told[0].starts_with(expected), "{what}: {told:?}");
+    for (case, text, expected) in table {
+        let reported = errors_of(text);
+        assert!(reported.len() == 1 && reported[0].starts_with(expected), "{case}: {reported:?}");
     }
 }
 
@@ -529,7 +529,7 @@ fn a_tablet_servers_file() {
 }
 
 #[test]
-fn a_servers_rules_stand_instead_of_the_shared_ones() {
+fn a_servers_rules_replace_the_shared_ones() {
     let file = |rules: [&str; 3]| {
         let [shared, a, b] = rules;
         let tablet = |name, rules| {
@@ -546,7 +546,7 @@ fn a_servers_rules_stand_instead_of_the_shared_ones() {
     assert_eq!([name(0, "public", "x"), name(1, "public", "x")], [None, Some("public.x".into())]);
     assert_eq!([name(0, "shop", "y"), name(1, "shop", "y")], [Some("public.y".into()), Some("public.y".into())]);
     let text = file(["include = ['accounts']", "rename = ['public.a -> public.*']", ""]);
-    let found = faults(&text);
+    let found = errors_of(&text);
     assert!(found[0].contains("source.include[0]") && found[0].contains("schema.table"), "{found:?}");
     assert!(found[1].contains("source.tablets[0].rename[0]"), "{found:?}");
     assert_eq!(found.len(), 2);

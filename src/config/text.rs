@@ -1,14 +1,14 @@
-//! A file's bytes as text: editors and shells save more than UTF-8.
+//! Decodes a file's bytes. Editors and shells do not always save UTF-8.
 
 /// # Errors
-/// What it is instead.
+/// Describes the encoding problem if the bytes are neither UTF-8 nor UTF-16 with a byte order mark.
 pub(super) fn decode(bytes: Vec<u8>) -> Result<String, String> {
     let utf16 = |read: fn([u8; 2]) -> u16| {
         let units: Vec<u16> = bytes[2..].chunks_exact(2).map(|pair| read([pair[0], pair[1]])).collect();
         String::from_utf16(&units).map_err(|_| "is damaged UTF-16".to_owned())
     };
     match bytes.as_slice() {
-        // What PowerShell's `>` writes.
+        // PowerShell's `>` writes this encoding.
         [0xff, 0xfe, ..] => utf16(u16::from_le_bytes),
         [0xfe, 0xff, ..] => utf16(u16::from_be_bytes),
         _ => String::from_utf8(bytes).map_err(|error| {

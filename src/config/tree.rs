@@ -1,35 +1,33 @@
-//! From a file's text and the environment to one tree of TOML values in which every key is known and has its type.
+//! Merges a file's text and the environment into one tree of TOML values, in which every key is known and has the right type.
 
-use super::fault::Faults;
+use super::error::ConfigErrors;
 use super::keys::{self, ConfigKey, Kind};
-use super::place::Places;
+use super::location::PathResolver;
 use super::value::Vars;
 use config::{Environment, Source};
 use toml::{Table, Value};
 
-/// The prefix of environment variables that stand for keys.
+/// The prefix of environment variables that set keys.
 const PREFIX: &str = "UNTORN";
-/// What separates the parts of a key in them.
+/// The separator between the parts of a key in a variable name.
 const SEPARATOR: &str = "__";
 
-/// Parses the text, lays the environment over it and takes out, with a fault each, whatever is unknown or of a wrong
-/// type. The types are checked here and not by the `config` crate, which would quietly make a string of a number.
-/// A text that is not TOML is the one fault that hides all others.
-pub(super) fn read(text: &str, vars: &Vars, places: &Places, faults: &mut Faults) -> Result<Table, Faults> {
+/// Parses the text and applies the environment. Unknown keys and values of the wrong type are removed, with one error each. Types are checked here because the `config` crate would silently convert a number to a string. Invalid TOML is the only error that suppresses all others.
+pub(super) fn read(text: &str, vars: &Vars, paths: &PathResolver, errors: &mut ConfigErrors) -> Result<Table, ConfigErrors> {
     let mut root = text.parse::<Table>().map_err(|error| {
         let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
         let line = before.matches('\n').count();
-        // Behind the sign, or the colon of YAML or a URL, there may be a password.
-        let begin = text.lines().nth(line).unwrap_or_default().split_inclusive(['=', ':']).next().unwrap_or_default();
-        let what = format!("is not TOML ({}): {}", begin.trim(), error.message().replace('\n', ", "));
-        Faults::one(
+        // Quote the line only up to the `=` (or the colon of YAML or a URL), since a password may follow.
+        let prefix = text.lines().nth(line).unwrap_or_default().split_inclusive(['=', ':']).next().unwrap_or_default();
+        let message = format!("is not TOML ({}): {}", prefix.trim(), error.message().replace('\n', ", "));
+        ConfigErrors::one(
             &format!("line {}", line + 1),
-            what,
+            message,
             "write each key and [section] once, and strings in quotes: key = \"text\"",
         )
     })?;
-    check(&mut root, "", "", places, faults);
-    overlay(&mut root, vars, places, faults);
+    check(&mut root, "", "", paths, errors);
+    overlay(&mut root, vars, paths, errors);
     Ok(root)
 }
 
@@ -37,58 +35,58 @@ fn join(section: &str, name: &str) -> String {
     if section.is_empty() { name.to_owned() } else { format!("{section}.{name}") }
 }
 
-/// Keeps what is known and has its type. `pattern` is the section as [`keys`] writes it, `shown` as people do.
-fn check(table: &mut Table, pattern: &str, shown: &str, places: &Places, faults: &mut Faults) {
+/// Retains the keys that are known and have the right type. `pattern` is the section's path as in [`keys`]; `label` is the path with array indexes, for messages.
+fn check(table: &mut Table, pattern: &str, label: &str, paths: &PathResolver, errors: &mut ConfigErrors) {
     table.retain(|name, value| {
-        let (pattern, shown) = (join(pattern, name), join(shown, name));
+        let (pattern, label) = (join(pattern, name), join(label, name));
         let entries = format!("{pattern}[]");
         if let Some(key) = keys::find(&pattern) {
-            return has_kind(value, key, &shown, faults) && understand(value, key.kind, &shown, places, faults);
+            return has_kind(value, key, &label, errors) && normalize(value, key.kind, &label, paths, errors);
         }
         if keys::is_section(&entries) {
             let Value::Array(array) = value else {
-                wrong_type(value, "an array of tables", &format!("write [[{shown}]]"), &shown, faults);
+                wrong_type(value, "an array of tables", &format!("write [[{label}]]"), &label, errors);
                 return false;
             };
             for (i, entry) in array.iter_mut().enumerate() {
-                let shown = format!("{shown}[{i}]");
+                let label = format!("{label}[{i}]");
                 if let Value::Table(entry) = entry {
-                    check(entry, &entries, &shown, places, faults);
+                    check(entry, &entries, &label, paths, errors);
                 } else {
-                    wrong_type(entry, "a table", "write its keys in braces or below double brackets", &shown, faults);
+                    wrong_type(entry, "a table", "write its keys in braces or below double brackets", &label, errors);
                 }
             }
             return true;
         }
         if keys::is_section(&pattern) {
             let Value::Table(section) = value else {
-                wrong_type(value, "a section", &format!("write [{shown}] and its keys below"), &shown, faults);
+                wrong_type(value, "a section", &format!("write [{label}] and its keys below"), &label, errors);
                 return false;
             };
-            check(section, &pattern, &shown, places, faults);
+            check(section, &pattern, &label, paths, errors);
             return true;
         }
         let section = pattern.rsplit_once('.').map_or("", |(section, _)| section);
-        let mend = match keys::elsewhere(name) {
+        let remedy = match keys::section_of(name) {
             Some("") => format!("{name} belongs above the first [section]"),
             Some(section) => format!("{name} belongs in [{section}]"),
-            None => format!("remove it, or write one of: {}", keys::names_below(section).join(", ")),
+            None => format!("remove it, or write one of: {}", keys::child_names(section).join(", ")),
         };
-        faults.push(&shown, "is not a key that untorn knows", mend);
+        errors.push(&label, "is not a key that untorn knows", remedy);
         false
     });
 }
 
-fn wrong_type(value: &Value, wanted: &str, mend: &str, shown: &str, faults: &mut Faults) {
-    faults.push(shown, format!("must be {wanted}, not {} {}", article(value.type_str()), value.type_str()), mend);
+fn wrong_type(value: &Value, expected: &str, remedy: &str, label: &str, errors: &mut ConfigErrors) {
+    errors.push(label, format!("must be {expected}, not {} {}", article(value.type_str()), value.type_str()), remedy);
 }
 
 fn article(noun: &str) -> &'static str {
     if noun.starts_with(['a', 'i']) { "an" } else { "a" }
 }
 
-/// Puts what was meant in place of what was written.
-fn understand(value: &mut Value, kind: Kind, shown: &str, places: &Places, faults: &mut Faults) -> bool {
+/// Normalizes a word or resolves a path in place. Returns whether the value is valid.
+fn normalize(value: &mut Value, kind: Kind, label: &str, paths: &PathResolver, errors: &mut ConfigErrors) -> bool {
     let Value::String(text) = value else { return true };
     match kind {
         Kind::Word => {
@@ -97,10 +95,10 @@ fn understand(value: &mut Value, kind: Kind, shown: &str, places: &Places, fault
                 "postgres".clone_into(text);
             }
         }
-        Kind::Path => match places.find(text) {
+        Kind::Path => match paths.resolve(text) {
             Ok(found) => *text = found,
-            Err((what, mend)) => {
-                faults.push(shown, what, mend);
+            Err((message, remedy)) => {
+                errors.push(label, message, remedy);
                 return false;
             }
         },
@@ -109,17 +107,17 @@ fn understand(value: &mut Value, kind: Kind, shown: &str, places: &Places, fault
     true
 }
 
-fn has_kind(value: &Value, key: &ConfigKey, shown: &str, faults: &mut Faults) -> bool {
+fn has_kind(value: &Value, key: &ConfigKey, label: &str, errors: &mut ConfigErrors) -> bool {
     let kind = key.kind;
-    let fits = match (kind, value) {
+    let is_valid = match (kind, value) {
         (Kind::Text | Kind::Word | Kind::Path, Value::String(_))
         | (Kind::Integer, Value::Integer(_))
         | (Kind::Flag, Value::Boolean(_)) => true,
         (Kind::Names, Value::Array(names)) => names.iter().all(Value::is_str),
         _ => false,
     };
-    if !fits {
-        let mend = match kind {
+    if !is_valid {
+        let remedy = match kind {
             Kind::Text if value.is_integer() && key.has_unit() => {
                 "write it with its unit, in quotes: \"512MiB\", \"500ms\""
             }
@@ -128,14 +126,13 @@ fn has_kind(value: &Value, key: &ConfigKey, shown: &str, faults: &mut Faults) ->
             Kind::Flag => "write true or false without quotes",
             Kind::Names => "write [\"one\", \"two\"]",
         };
-        wrong_type(value, kind.name(), mend, shown, faults);
+        wrong_type(value, kind.name(), remedy, label, errors);
     }
-    fits
+    is_valid
 }
 
-/// Lays `UNTORN__SECTION__KEY` over the tree. The number of an array's entry is a part of its own:
-/// `UNTORN__SOURCE__TABLETS__0__URL`.
-fn overlay(root: &mut Table, vars: &Vars, places: &Places, faults: &mut Faults) {
+/// Applies `UNTORN__SECTION__KEY` variables to the tree. An array index is a separate part: `UNTORN__SOURCE__TABLETS__0__URL`.
+fn overlay(root: &mut Table, vars: &Vars, paths: &PathResolver, errors: &mut ConfigErrors) {
     let environment = Environment::with_prefix(PREFIX)
         .prefix_separator(SEPARATOR)
         .separator(SEPARATOR)
@@ -143,45 +140,45 @@ fn overlay(root: &mut Table, vars: &Vars, places: &Places, faults: &mut Faults) 
     let found = match environment.collect() {
         Ok(found) => found,
         Err(error) => {
-            faults.push("environment", error.to_string(), "correct the variable");
+            errors.push("environment", error.to_string(), "correct the variable");
             return;
         }
     };
-    // Sorted, numbers by their value, so that entries are added in order.
+    // Sort, with indexes compared numerically, so that array entries are added in order.
     let mut found: Vec<(Vec<Part>, String)> = found
         .into_iter()
         .filter_map(|(path, value)| Some((path.split('.').map(Part::new).collect(), value.into_string().ok()?)))
         .collect();
     found.sort();
     for (mut path, value) in found {
-        as_written(root, &mut path);
-        let (pattern, shown) = (Part::pattern(&path), Part::shown(&path));
+        use_name_from_file(root, &mut path);
+        let (pattern, label) = (Part::pattern(&path), Part::label(&path));
         let Some(key) = keys::find(&pattern) else {
             let variable = variable(&path);
-            faults.push(&shown, format!("is not a key that untorn knows (from {variable})"), "unset the variable");
+            errors.push(&label, format!("is not a key that untorn knows (from {variable})"), "unset the variable");
             continue;
         };
         match parse(&value, key.kind) {
             Some(mut value) => {
-                if understand(&mut value, key.kind, &shown, places, faults) {
-                    insert(root, &path, value, &shown, faults);
+                if normalize(&mut value, key.kind, &label, paths, errors) {
+                    insert(root, &path, value, &label, errors);
                 }
             }
             None => {
-                let what = format!("must be {} (from {})", key.kind.name(), variable(&path));
-                faults.push(&shown, what, "correct the variable");
+                let message = format!("must be {} (from {})", key.kind.name(), variable(&path));
+                errors.push(&label, message, "correct the variable");
             }
         }
     }
 }
 
-/// Of an array with two names, a variable means the one that the file has.
-fn as_written(root: &Table, path: &mut [Part]) {
+/// If the path refers to an array with two names, rewrites it to the name that the file uses.
+fn use_name_from_file(root: &Table, path: &mut [Part]) {
     let [Part::Name(section), Part::Name(name), ..] = path else { return };
-    let names = keys::ENTRIES.iter().find(|(of, names)| *of == section.as_str() && names.contains(&name.as_str()));
+    let names = keys::ARRAY_ALIASES.iter().find(|(of, names)| *of == section.as_str() && names.contains(&name.as_str()));
     let Some((_, names)) = names else { return };
-    let stands = |name: &&&str| root.get(section.as_str()).and_then(|section| section.get(**name)).is_some();
-    if let Some(written) = names.iter().find(stands) {
+    let is_in_file = |name: &&&str| root.get(section.as_str()).and_then(|section| section.get(**name)).is_some();
+    if let Some(written) = names.iter().find(is_in_file) {
         (*written).clone_into(name);
     }
 }
@@ -205,7 +202,7 @@ impl Part {
         })
     }
 
-    fn shown(path: &[Self]) -> String {
+    fn label(path: &[Self]) -> String {
         path.iter().fold(String::new(), |out, part| match part {
             Self::Entry(i) => format!("{out}[{i}]"),
             Self::Name(name) => join(&out, name),
@@ -232,8 +229,8 @@ fn parse(text: &str, kind: Kind) -> Option<Value> {
     })
 }
 
-/// Puts a value where its path says, making sections and the next entry of an array as needed.
-fn insert(root: &mut Table, path: &[Part], value: Value, shown: &str, faults: &mut Faults) {
+/// Inserts a value at `path`, creating sections and the next array entry as needed.
+fn insert(root: &mut Table, path: &[Part], value: Value, label: &str, errors: &mut ConfigErrors) {
     let Some((Part::Name(name), rest)) = path.split_first() else { return };
     match rest {
         [] => {
@@ -246,9 +243,9 @@ fn insert(root: &mut Table, path: &[Part], value: Value, shown: &str, faults: &m
                 array.push(Value::Table(Table::new()));
             }
             match array.get_mut(*i) {
-                Some(Value::Table(entry)) => insert(entry, rest, value, shown, faults),
-                _ => faults.push(
-                    shown,
+                Some(Value::Table(entry)) => insert(entry, rest, value, label, errors),
+                _ => errors.push(
+                    label,
                     format!("names entry {i}, and there are only {}", array.len()),
                     "number the entries from 0 without gaps",
                 ),
@@ -257,7 +254,7 @@ fn insert(root: &mut Table, path: &[Part], value: Value, shown: &str, faults: &m
         _ => {
             let section = root.entry(name.clone()).or_insert_with(|| Value::Table(Table::new()));
             if let Value::Table(section) = section {
-                insert(section, rest, value, shown, faults);
+                insert(section, rest, value, label, errors);
             }
         }
     }

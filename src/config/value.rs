@@ -1,4 +1,4 @@
-//! Texts that mean more than their characters: sizes, durations, addresses, URLs and secrets.
+//! Parses string values: sizes, durations, addresses, URLs and secrets.
 
 use crate::postgres::parameters::{HostAddress, Parameters};
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use tokio_postgres::config::Host;
 /// Environment variables by name.
 pub type Vars = BTreeMap<String, String>;
 
-/// Bytes written as `512MiB`, or as PostgreSQL's settings write them: `512MB` is the same. `None` if the text is not a size.
+/// Parses a size in bytes, such as `512MiB`. As in PostgreSQL's settings, `512MB` means the same. Returns `None` if the text is not a size.
 #[must_use]
 pub fn size(text: &str) -> Option<u64> {
     if text == "0" {
@@ -24,7 +24,7 @@ pub fn size(text: &str) -> Option<u64> {
         "t" | "tb" | "tib" => 40,
         _ => return None,
     };
-    rest.is_empty().then(|| times(number, 1 << shift)).flatten()
+    rest.is_empty().then(|| multiply(number, 1 << shift)).flatten()
 }
 
 /// A duration written as `500ms`, `2s`, `5m`, `1h`, `7d`, or in several parts: `1m30s`. `None` if the text is not a duration.
@@ -39,11 +39,11 @@ pub fn duration(text: &str) -> Option<Duration> {
         "d" => 86_400_000,
         _ => return None,
     };
-    let first = Duration::from_millis(times(number, millis)?);
+    let first = Duration::from_millis(multiply(number, millis)?);
     if rest.is_empty() { Some(first) } else { first.checked_add(duration(rest)?) }
 }
 
-/// A number, its unit, and what follows.
+/// Splits text into a number, its unit, and the remainder.
 fn quantity(text: &str) -> Option<(&str, &str, &str)> {
     let (number, unit) = text.trim().split_at(text.trim().find(|c: char| !c.is_ascii_digit() && c != '.')?);
     let unit = unit.trim_start();
@@ -51,18 +51,18 @@ fn quantity(text: &str) -> Option<(&str, &str, &str)> {
     Some((number, unit, rest.trim_start()))
 }
 
-/// So many units, also with a fraction: `1.5`.
-fn times(number: &str, unit: u64) -> Option<u64> {
+/// Multiplies `unit` by a number that may have a fraction, such as `1.5`.
+fn multiply(number: &str, unit: u64) -> Option<u64> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
-    let most = 9;
-    if fraction.is_empty() || fraction.len() > most {
+    let max_digits = 9;
+    if fraction.is_empty() || fraction.len() > max_digits {
         return None;
     }
     let part = fraction.parse::<u64>().ok()? as f64 / 10_f64.powi(fraction.len() as i32) * unit as f64;
     whole.parse::<u64>().ok()?.checked_mul(unit)?.checked_add(part as u64)
 }
 
-/// `host:port` to listen on, the host an address or `localhost`.
+/// Parses a listen address `host:port`, where the host is an IP address or `localhost`.
 #[must_use]
 pub fn listen(text: &str) -> Option<SocketAddr> {
     if let Some(port) = text.strip_prefix("localhost:") {
@@ -71,7 +71,7 @@ pub fn listen(text: &str) -> Option<SocketAddr> {
     text.parse().ok()
 }
 
-/// Whether a host is this machine: a loopback address, `localhost`, or a Unix socket's folder (also percent-encoded).
+/// Whether a host is this machine: a loopback address, `localhost`, or a Unix socket directory (possibly percent-encoded).
 #[must_use]
 pub fn is_loopback(host: &str) -> bool {
     let host = host.trim_start_matches('[').trim_end_matches(']');
@@ -82,47 +82,46 @@ pub fn is_loopback(host: &str) -> bool {
         || host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback())
 }
 
-/// What the rules ask of a PostgreSQL URL; the rest is the connection's business.
+/// The properties of a PostgreSQL URL that validation needs. The rest matters only when connecting.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PostgresParts {
-    /// The hosts that it names, each with its port.
+    /// The hosts, each with its port.
     pub hosts: Vec<String>,
     /// Whether every host is this machine.
     pub loopback: bool,
-    /// Whether the connection is always encrypted, and the server verified: by its name, or by an authority of its own.
+    /// Whether the connection is always encrypted and the server verified, either by host name or by an explicitly configured CA.
     pub verified: bool,
-    /// Whether there is a password or a client certificate for it.
+    /// Whether a password or a client certificate is available.
     pub credentials: bool,
-    /// Which database it names.
+    /// The database name.
     pub database: String,
 }
 
-/// Takes a `postgres://` URL apart, with what libpq adds to it from these variables and the user's files. `Err` says what is wrong
-/// with it, without repeating a password.
+/// Parses a `postgres://` URL, including the defaults that libpq takes from `vars` and from the user's files.
 ///
 /// # Errors
-/// A sentence's end: "has …".
+/// Says what is wrong, as the rest of a sentence about the URL ("has …"). Never repeats a password.
 pub fn postgres_url(url: &str, vars: &Vars) -> Result<PostgresParts, String> {
-    let said = Parameters::of(url, &|name| vars.get(name).cloned())?;
-    let places = said.places()?;
-    let is_here = |place: &HostAddress| match (&place.host, place.address) {
+    let parameters = Parameters::from_url(url, &|name| vars.get(name).cloned())?;
+    let addresses = parameters.host_addresses()?;
+    let is_local = |target: &HostAddress| match (&target.host, target.address) {
         (Host::Unix(_), _) => true,
         (_, Some(address)) => address.to_canonical().is_loopback(),
         (Host::Tcp(host), None) => is_loopback(host),
     };
     Ok(PostgresParts {
-        hosts: places.iter().map(ToString::to_string).collect(),
-        loopback: places.iter().all(is_here),
-        verified: said.verifies(),
-        credentials: ["password", "passfile", "sslcert"].iter().any(|name| said.has(name)),
-        database: said.text("dbname").unwrap_or_default().to_owned(),
+        hosts: addresses.iter().map(ToString::to_string).collect(),
+        loopback: addresses.iter().all(is_local),
+        verified: parameters.verifies_certificate(),
+        credentials: ["password", "passfile", "sslcert"].iter().any(|name| parameters.has(name)),
+        database: parameters.text("dbname").unwrap_or_default().to_owned(),
     })
 }
 
-/// The host of `http://host:port` or `https://host:port`. `Err` says what is wrong with it.
+/// Returns the host of `http://host:port` or `https://host:port`.
 ///
 /// # Errors
-/// A sentence's end: "is …".
+/// Says what is wrong, as the rest of a sentence about the URL ("is …").
 pub fn http_host(url: &str) -> Result<String, &'static str> {
     let authority = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
     let authority = authority.ok_or("does not begin with http:// or https://")?.trim_end_matches('/');
@@ -201,8 +200,8 @@ mod tests {
         for mode in ["prefer", "require", "verify-ca"] {
             let url = format!("postgresql://u@db/app?sslmode={mode}");
             assert!(!parts(&url).unwrap().verified, "{mode} may end up with anybody");
-            let with_authority = parts(&format!("{url}&sslrootcert=/ca.crt")).unwrap();
-            assert_eq!(with_authority.verified, mode != "prefer", "{mode} with an authority of its own");
+            let with_ca = parts(&format!("{url}&sslrootcert=/ca.crt")).unwrap();
+            assert_eq!(with_ca.verified, mode != "prefer", "{mode} with an authority of its own");
         }
         let vars =
             Vars::from([("PGPASSWORD".to_owned(), "x".to_owned()), ("PGSSLMODE".to_owned(), "verify-full".to_owned())]);

@@ -1,6 +1,6 @@
-//! The engine of a build without `sql`: constants, which pools and probes ask for, and whole views.
+//! The engine for builds without the `sql` feature. It can select only constants, which connection pools and health probes use, and entire views.
 
-use super::engine::{Access, Answer, Context, Description, Engine, Field, Prepared, View};
+use super::engine::{Access, QueryResult, Context, Description, Engine, Field, Prepared, View};
 use super::error::{Result, SqlError};
 use super::settings::SERVER_VERSION;
 use super::statement::lexer::Class;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 pub struct BasicEngine;
 
-struct Basic {
+struct BasicStatement {
     description: Description,
     source: Source,
 }
@@ -25,7 +25,7 @@ enum Source {
 
 #[async_trait]
 impl Engine for BasicEngine {
-    /// What it cannot read may be SQL all the same.
+    /// Accepts everything: a statement that this engine cannot parse may still be valid SQL.
     fn check_syntax(&self, _: &str) -> Result {
         Ok(())
     }
@@ -36,7 +36,7 @@ impl Engine for BasicEngine {
                 .with_hint("Use SHOW or SUBSCRIBE, or build with --features sql. The image has it.")
         })?;
         let description = Description { access: Access::Constant, parameters: Vec::new(), fields: Some(fields) };
-        Ok(Arc::new(Basic { description, source }))
+        Ok(Arc::new(BasicStatement { description, source }))
     }
 }
 
@@ -56,7 +56,7 @@ fn select(statement: &str, context: &dyn Context) -> Result<(Vec<Field>, Source)
 
 fn constant(parser: &mut Parser<'_>, context: &dyn Context) -> Result<(Field, String)> {
     parser.eat("pg_catalog .");
-    let (name, of, value) = match parser.eat_any(&["version ( )", "current_database ( )", "current_user"]) {
+    let (name, ty, value) = match parser.eat_any(&["version ( )", "current_database ( )", "current_user"]) {
         Some("version ( )") => ("version", Type::TEXT, format!("PostgreSQL {SERVER_VERSION}")),
         Some("current_database ( )") => ("current_database", Type::NAME, context.database_name()),
         Some(name) => (name, Type::NAME, context.user()),
@@ -68,20 +68,20 @@ fn constant(parser: &mut Parser<'_>, context: &dyn Context) -> Result<(Field, St
         },
     };
     let name = if parser.eat("as") { parser.name()? } else { name.into() };
-    Ok((field(&name, &of), value))
+    Ok((field(&name, &ty), value))
 }
 
 #[async_trait]
-impl Prepared for Basic {
+impl Prepared for BasicStatement {
     fn description(&self) -> &Description {
         &self.description
     }
 
-    async fn execute(&self, _: &[Option<Bytes>], _: &Arc<dyn Context>) -> Result<Answer> {
+    async fn execute(&self, _: &[Option<Bytes>], _: &Arc<dyn Context>) -> Result<QueryResult> {
         let rows = match &self.source {
             Source::Constants(values) => vec![values.iter().map(|value| Some(value.clone().into())).collect()],
             Source::View(view) => view.rows().await?,
         };
-        Ok(Answer { rows: stream::iter([Ok(rows)]).boxed(), tag: None, notices: Vec::new() })
+        Ok(QueryResult { rows: stream::iter([Ok(rows)]).boxed(), tag: None, notices: Vec::new() })
     }
 }

@@ -1,6 +1,6 @@
-//! The operators' commands. Their tags are fixed, so that they can wait for `COMMIT`; what they did stands in a journal.
+//! Operator commands. Their command tags are fixed, so that execution can be deferred until `COMMIT`; their results are recorded in a journal.
 
-use super::daemon::{Daemon, not_here};
+use super::daemon::{Daemon, wrong_state};
 use super::error::{Result, SqlError};
 use super::statement::Command;
 use crate::access::{Peer, Role, audit};
@@ -11,17 +11,17 @@ use crate::tablet::Trimmed;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 
-/// A command that has run.
+/// The journal's record of an executed command.
 #[derive(Clone)]
 pub struct Entry {
     pub at_micros: u64,
-    pub who: String,
+    pub caller: String,
     pub tag: &'static str,
     pub subject: String,
     pub outcome: Result<String>,
 }
 
-/// The last commands, the oldest first.
+/// The most recent commands, oldest first.
 #[derive(Default)]
 pub struct Journal(Mutex<VecDeque<Entry>>);
 
@@ -49,39 +49,39 @@ impl Command {
         }
     }
 
-    pub(super) const fn needs(&self) -> Role {
+    pub(super) const fn required_role(&self) -> Role {
         match self {
             Self::Retry | Self::Recopy { .. } | Self::Trim => Role::Operator,
             Self::Skip(_) => Role::Admin,
         }
     }
 
-    /// Answers what it did, for people.
-    pub(super) async fn run(&self, daemon: &Daemon, who: &Peer) -> Result<String> {
-        let (what, subject, outcome) = match self {
+    /// Runs the command, and returns a human-readable summary of what it did.
+    pub(super) async fn run(&self, daemon: &Daemon, peer: &Peer) -> Result<String> {
+        let (action, subject, outcome) = match self {
             Self::Retry => {
                 let outcome = async {
-                    daemon.must_lead()?;
-                    Ok(retried(daemon.inspect.retry().await))
+                    daemon.require_leader()?;
+                    Ok(retry_summary(daemon.inspect.retry().await))
                 };
                 ("retry", String::new(), outcome.await)
             }
-            Self::Skip(id) => ("skip", id.clone(), daemon.inspect.skip(id).await.map(skipped).map_err(not_here)),
+            Self::Skip(id) => ("skip", id.clone(), daemon.inspect.skip(id).await.map(skip_summary).map_err(wrong_state)),
             Self::Recopy { server, table } => {
                 let subject: Vec<&str> = server.iter().chain(table).map(String::as_str).collect();
                 ("recopy", subject.join(" "), recopy(daemon, server.as_deref(), table.as_deref()).await)
             }
-            Self::Trim => ("trim", String::new(), daemon.inspect.trim().await.map(trimmed).map_err(not_here)),
+            Self::Trim => ("trim", String::new(), daemon.inspect.trim().await.map(trim_summary).map_err(wrong_state)),
         };
-        let told = [subject.as_str()].into_iter().chain(outcome.as_deref().ok()).filter(|part| !part.is_empty());
-        audit(Some(who), what, &told.collect::<Vec<_>>().join(": "), &outcome);
-        let (at_micros, who, tag) = (super::now_micros(), who.to_string(), self.tag());
-        daemon.journal.add(Entry { at_micros, who, tag, subject, outcome: outcome.clone() });
+        let details = [subject.as_str()].into_iter().chain(outcome.as_deref().ok()).filter(|part| !part.is_empty());
+        audit(Some(peer), action, &details.collect::<Vec<_>>().join(": "), &outcome);
+        let (at_micros, caller, tag) = (super::now_micros(), peer.to_string(), self.tag());
+        daemon.journal.add(Entry { at_micros, caller, tag, subject, outcome: outcome.clone() });
         outcome
     }
 }
 
-fn retried(Retried { tablets, streams, copies }: Retried) -> String {
+fn retry_summary(Retried { tablets, streams, copies }: Retried) -> String {
     let names = [tablets, streams, copies].concat();
     if names.is_empty() {
         "nothing waits to be tried again".into()
@@ -90,7 +90,7 @@ fn retried(Retried { tablets, streams, copies }: Retried) -> String {
     }
 }
 
-fn skipped(Skipped { transaction, dependents, left_out, was_shown }: Skipped) -> String {
+fn skip_summary(Skipped { transaction, dependents, left_out, was_visible: was_shown }: Skipped) -> String {
     if was_shown {
         return format!("accepted: {}", transaction.source_id);
     }
@@ -100,15 +100,15 @@ fn skipped(Skipped { transaction, dependents, left_out, was_shown }: Skipped) ->
     parts.collect::<Vec<_>>().join("; ")
 }
 
-fn trimmed(Trimmed { versions, bytes, recent, pinned, pinned_by }: Trimmed) -> String {
+fn trim_summary(Trimmed { versions, bytes, recent, pinned, pinned_by }: Trimmed) -> String {
     let by = if pinned_by.is_empty() { String::new() } else { format!(" by {}", pinned_by.join(", ")) };
     format!("collected {versions} versions, {bytes} bytes; {recent} recent ones stay, and {pinned} are pinned{by}")
 }
 
 async fn recopy(daemon: &Daemon, server: Option<&str>, table: Option<&str>) -> Result<String> {
     let copies = daemon.inspect.recopy(server, table).await.map_err(|error| match error {
-        RecopyError::Refused(why) => SqlError::new("22023", why),
-        RecopyError::NotHere(why) => not_here(why),
+        RecopyError::Refused(reason) => SqlError::new("22023", reason),
+        RecopyError::NotLeader(reason) => wrong_state(reason),
     })?;
     let copies: Vec<_> = copies.iter().map(|(server, table)| format!("{table} of {server}")).collect();
     Ok(format!("to be copied again: {}", copies.join(", ")))

@@ -1,4 +1,4 @@
-//! The daemon as the console asks it.
+//! The console's interface to the daemon.
 
 use super::commands::Journal;
 use super::database::Database;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 pub struct Daemon {
     pub inspect: Arc<dyn Inspect>,
-    /// What its configuration sets, without secrets.
+    /// The daemon's configuration keys and their values, without secrets.
     pub keys: Vec<(String, String)>,
     pub journal: Journal,
 }
@@ -20,12 +20,12 @@ impl Daemon {
     }
 
     pub fn applier(&self) -> Result<Inspector> {
-        self.inspect.applier().map_err(not_here)
+        self.inspect.applier().map_err(wrong_state)
     }
 
-    /// A standby knows no transactions, and must not say that there are none.
-    pub fn must_lead(&self) -> Result {
-        self.inspect.elsewhere().map_or(Ok(()), |elsewhere| Err(not_here(elsewhere)))
+    /// Fails on a standby, which has no transaction state and must not report that there are no transactions.
+    pub fn require_leader(&self) -> Result {
+        self.inspect.redirect().map_or(Ok(()), |elsewhere| Err(wrong_state(elsewhere)))
     }
 
     pub fn database(&self) -> Result<Arc<dyn Database>> {
@@ -33,7 +33,7 @@ impl Daemon {
     }
 }
 
-/// The daemon is not in the state that a statement needs.
-pub fn not_here(why: impl ToString) -> SqlError {
-    SqlError::new("55000", why.to_string())
+/// Returns the error for a daemon that is not in the state that a statement requires.
+pub fn wrong_state(reason: impl ToString) -> SqlError {
+    SqlError::new("55000", reason.to_string())
 }

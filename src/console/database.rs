@@ -1,4 +1,4 @@
-//! The tables as the console reads and writes them. Values are PostgreSQL's text forms.
+//! The console's interface for reading and writing tables. Values are in PostgreSQL's text format.
 
 use super::error::Result;
 use crate::admin::scan::ScanAt;
@@ -9,10 +9,10 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use std::sync::Arc;
 
-/// The table of one's own in which the engine keeps its sequences. It is not listed.
+/// The local table in which the engine stores its sequences. It is omitted from table listings.
 pub const SEQUENCES: &str = "untorn_sequences";
 
-/// One value a column; `None` is NULL.
+/// One value per column; `None` is NULL.
 pub type Values = Vec<Option<Bytes>>;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -21,36 +21,36 @@ pub struct Table {
     pub schema: String,
     pub name: String,
     pub columns: Vec<TableColumn>,
-    /// A table of one's own; else a source brings it, and it refuses writes.
+    /// Whether this is a local table. Otherwise it is replicated from a source, and rejects writes.
     pub is_local: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TableColumn {
     pub name: String,
-    /// PostgreSQL's name of the type: `int8`, `_text`. In a table of one's own with its modifier: `numeric(12,2)`, `varchar(20)`.
+    /// PostgreSQL's name for the type: `int8`, `_text`. In a local table it includes the type modifier: `numeric(12,2)`, `varchar(20)`.
     pub type_name: String,
-    /// Whether it is part of the key. A table may have none.
+    /// Whether the column is part of the key. A table may have no key.
     pub key: bool,
     pub not_null: bool,
-    /// An expression in SQL.
+    /// The default value, as an SQL expression.
     pub default: Option<String>,
 }
 
-/// A run of a table's rows, with the columns that were asked for.
+/// A batch of a table's rows, with only the requested columns.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Page {
     pub rows: usize,
-    /// What [`Change`] names each row by: of a table of one's own, where they were asked for.
+    /// The keys by which a [`Change`] identifies each row. Filled only for a local table, and only on request.
     pub keys: Vec<Key>,
     pub columns: Vec<TextColumn>,
 }
 
-/// The values of one column, one behind the other, as Arrow has them.
+/// The values of one column, stored contiguously as in Arrow.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TextColumn {
     pub text: Vec<u8>,
-    /// Where each value ends in `text`.
+    /// The end offset of each value in `text`.
     pub ends: Vec<usize>,
     pub is_null: Vec<bool>,
 }
@@ -72,79 +72,76 @@ impl TextColumn {
 
 pub type Pages = BoxStream<'static, Result<Page>>;
 
-/// A write to a table of one's own. Values are checked against their types, in any spelling that PostgreSQL reads.
+/// A write to a local table. Values are checked against their types, and may use any input syntax that PostgreSQL accepts.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Change {
-    /// Refused (23505) where the key has a row.
+    /// Fails with 23505 if a row with this key exists.
     Insert(Values),
-    /// Replaces the row that has its key, if there is one.
+    /// Inserts the row, replacing any existing row with the same key.
     Put(Values),
-    /// Replaces the row of this key. The values may give it another key, which must be free.
+    /// Replaces the row with this key. The new values may change the key, which must then be unused.
     Update(Key, Values),
     Delete(Key),
 }
 
-/// What a subscriber hears: all rows, then whole transactions in commit order.
+/// An event of a subscription: first the table's existing rows, then complete transactions in commit order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Update {
-    /// Rows that the table has at the subscription's first time.
+    /// Rows of the table's snapshot at the subscription's start time.
     Rows { time: HybridTime, rows: Vec<Values> },
     /// What one transaction changed in the table.
     Transaction { time: HybridTime, changes: Vec<RowChange> },
-    /// Everything at or below this time was told.
+    /// Every change at or before this time has been delivered.
     Progress(HybridTime),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RowChange {
-    /// The row is this now.
+    /// The row's new contents.
     Upsert(Values),
-    /// The row is gone. Only its key's columns are filled; all of them in a table without a key.
+    /// The row was deleted. Only the key columns are filled, or all columns if the table has no key.
     Delete(Values),
 }
 
-/// The replica, with the tables of one's own.
+/// The replica, including its local tables.
 #[async_trait]
 pub trait Database: Send + Sync {
-    /// The schema of the tables of one's own.
+    /// Returns the schema that contains the local tables.
     fn local_schema(&self) -> String;
 
-    /// Every table, as it is now.
+    /// Returns the current definitions of all tables.
     fn tables(&self) -> Vec<Arc<Table>>;
 
     fn table(&self, schema: &str, name: &str) -> Option<Arc<Table>>;
 
-    /// Fixes what a transaction sees: replicated tables at this read point, tables of one's own as they are now, or at the
-    /// time if one is named. It is quick, and a transaction that is dropped is rolled back.
+    /// Begins a transaction and fixes its snapshot: replicated tables are read at `at`, and local tables as they are now, or at `at` if that is an explicit time. The call is cheap. Dropping the transaction rolls it back.
     fn begin(&self, at: ScanAt) -> Result<Arc<dyn Transaction>>;
 
-    /// Takes effect at once, outside of every transaction. 42P07 where the table exists.
+    /// Creates a local table immediately, outside any transaction. Fails with 42P07 if the table exists.
     async fn create_table(&self, name: &str, columns: Vec<TableColumn>) -> Result;
 
-    /// As [`Self::create_table`].
+    /// Drops a local table. Like [`Self::create_table`], it takes effect immediately.
     async fn drop_table(&self, table: &Table) -> Result;
 
-    /// Ends with an error when the subscriber falls too far behind, or the table is copied again or dropped.
+    /// Subscribes to a table's changes. The stream ends with an error if the subscriber lags too far behind, or the table is recopied or dropped.
     async fn subscribe(&self, table: &Table, with_rows: bool) -> Result<BoxStream<'static, Result<Update>>>;
 }
 
-/// One moment of all tables, with the transaction's own writes on top.
+/// A snapshot of all tables, plus the transaction's own writes.
 #[async_trait]
 pub trait Transaction: Send + Sync {
-    /// The columns at these places, which rise, of all rows. Rows come in no order. Writes that follow the call are not seen.
+    /// Scans all rows, in no particular order, and returns the columns at the given ascending indexes. The scan does not see writes made after this call.
     fn scan(&self, table: &Table, columns: &[usize], with_keys: bool) -> Result<Pages>;
 
-    /// The row whose key columns have these values, in the order of the table's columns. In a replicated table they must be spelled
-    /// as PostgreSQL prints them.
+    /// Returns the row whose key columns have these values, given in the table's column order. For a replicated table the values must be formatted exactly as PostgreSQL outputs them.
     async fn get(&self, table: &Table, key: &[Bytes]) -> Result<Option<(Key, Values)>>;
 
-    /// All of them, or none. 40001 is a conflict, which ends the transaction.
+    /// Applies all changes or none. A write conflict fails with 40001 and aborts the transaction.
     async fn write(&self, table: &Table, changes: Vec<Change>) -> Result;
 
     fn savepoint(&self) -> Savepoint;
 
-    /// Takes back the writes after a savepoint. The transaction goes on as the answer: a cancelled statement that still holds this one
-    /// writes nothing any more.
+    /// Undoes the writes made after a savepoint, and returns the handle with which the transaction continues. This handle is invalidated, so a canceled statement that still holds it can no longer write.
     async fn roll_back_to(&self, savepoint: Savepoint) -> Result<Arc<dyn Transaction>>;
 
     async fn commit(&self) -> Result;

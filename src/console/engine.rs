@@ -1,4 +1,4 @@
-//! What runs the statements that the session does not know itself: queries, and writes to tables of one's own.
+//! The interface of the query engine, which runs the statements that the session does not handle itself: queries, and writes to local tables.
 
 use super::database::{Database, Transaction, Values};
 use super::error::Result;
@@ -7,48 +7,48 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use std::sync::Arc;
 
-/// A column of an answer.
+/// A column of a result set.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Field {
     pub name: String,
-    /// PostgreSQL's number of the type.
+    /// The OID of the column's type.
     pub type_oid: u32,
-    /// -1 for none.
+    /// The type modifier, or -1 if there is none.
     pub type_modifier: i32,
 }
 
-/// What a statement does to its transaction.
+/// How a statement uses its transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Access {
-    /// It reads no table but views and the catalogue, or one at a time that it names (`AS OF`).
+    /// The statement reads only views and the catalog, or reads tables at an explicit time (`AS OF`).
     Constant,
     Read,
     Write,
-    /// It cannot be rolled back, and always answers with this tag.
+    /// The statement cannot be rolled back, and always returns this command tag.
     Single(&'static str),
 }
 
-/// What is known of a statement before it runs.
+/// What is known about a statement before it runs.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Description {
     pub access: Access,
-    /// The types of `$1`, `$2`, ….
+    /// The type OIDs of `$1`, `$2`, ….
     pub parameters: Vec<u32>,
-    /// `None` where it answers no rows.
+    /// The result columns, or `None` if the statement returns no rows.
     pub fields: Option<Vec<Field>>,
 }
 
-/// What a statement answers. Dropping it ends the statement.
-pub struct Answer {
-    /// In PostgreSQL's text forms, some at a time.
+/// The result of a statement. Dropping it cancels the statement.
+pub struct QueryResult {
+    /// Batches of rows, in PostgreSQL's text format.
     pub rows: BoxStream<'static, Result<Vec<Values>>>,
-    /// `None` is `SELECT` with the number of rows.
+    /// The command tag. `None` means `SELECT` with the row count.
     pub tag: Option<String>,
-    /// SQLSTATE and message.
+    /// The SQLSTATE and message of each notice.
     pub notices: Vec<(&'static str, String)>,
 }
 
-/// A view of the schema `untorn`: the daemon's state as a table.
+/// A view in the schema `untorn`, which presents the daemon's state as a table.
 #[async_trait]
 pub trait View: Send + Sync {
     fn name(&self) -> &str;
@@ -58,46 +58,45 @@ pub trait View: Send + Sync {
     async fn rows(&self) -> Result<Vec<Values>>;
 }
 
-/// A statement's session.
+/// The session in which a statement runs.
 pub trait Context: Send + Sync {
     fn user(&self) -> String;
 
-    /// The database's name that the client asked for.
+    /// Returns the database name that the client requested.
     fn database_name(&self) -> String;
 
     fn backend_pid(&self) -> i32;
 
-    /// A setting as `SHOW` prints it; the name in any case.
+    /// Returns a setting's value as `SHOW` prints it. The name is case-insensitive.
     fn setting(&self, name: &str) -> Option<String>;
 
-    /// All of them, by name.
+    /// Returns all settings, ordered by name.
     fn settings(&self) -> Vec<(String, String)>;
 
-    /// Sets one, as `set_config` does.
+    /// Changes a setting, as `set_config` does.
     fn set(&self, name: &str, value: &str, is_local: bool) -> Result;
 
-    /// When the transaction began, in microseconds since 1970.
-    fn began_micros(&self) -> u64;
+    /// Returns the transaction's start time, in microseconds since the Unix epoch.
+    fn started_at_micros(&self) -> u64;
 
     fn views(&self) -> Vec<Arc<dyn View>>;
 
-    /// The tables. 55000 on a standby.
+    /// Returns the database. Fails with 55000 on a standby.
     fn database(&self) -> Result<Arc<dyn Database>>;
 
-    /// Refuses (42501) a user who may see no rows. A statement asks before it reads a table of the database.
-    fn may_read(&self) -> Result;
+    /// Fails with 42501 if the user may not read rows. A statement calls this before it reads a table of the database.
+    fn check_read_privilege(&self) -> Result;
 
-    /// The session's transaction, begun by the first call. The session ends it.
+    /// Returns the session's transaction, which the first call begins. The session ends it.
     fn transaction(&self) -> Result<Arc<dyn Transaction>>;
 }
 
 #[async_trait]
 pub trait Engine: Send + Sync {
-    /// Only reads one statement: a syntax error in a string of several keeps all of them from running.
+    /// Parses one statement without running it: a syntax error in a multi-statement string prevents all of its statements from running.
     fn check_syntax(&self, statement: &str) -> Result;
 
-    /// `parameters` has the types that the client names, 0 where it leaves that open. Changes nothing; a statement of
-    /// [`Access::Single`] is not compared with the tables before it runs.
+    /// Prepares a statement, without side effects. `parameters` has the type OIDs that the client declared, with 0 for unspecified ones. An [`Access::Single`] statement is not checked against the tables until it runs.
     async fn prepare(
         &self,
         statement: &str,
@@ -110,6 +109,6 @@ pub trait Engine: Send + Sync {
 pub trait Prepared: Send + Sync {
     fn description(&self) -> &Description;
 
-    /// `parameters` in their text forms. A write is done when this returns.
-    async fn execute(&self, parameters: &[Option<Bytes>], context: &Arc<dyn Context>) -> Result<Answer>;
+    /// Runs the statement, with `parameters` in text format. A write is complete when this returns.
+    async fn execute(&self, parameters: &[Option<Bytes>], context: &Arc<dyn Context>) -> Result<QueryResult>;
 }

@@ -1,4 +1,4 @@
-//! Errors as PostgreSQL's clients know them.
+//! Errors in the form that PostgreSQL clients expect.
 
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{message}")]
@@ -7,9 +7,9 @@ pub struct SqlError {
     pub code: &'static str,
     pub message: String,
     pub detail: Option<String>,
-    /// How to mend it.
+    /// How to fix the error.
     pub hint: Option<String>,
-    /// Where in the statement, in characters from 1.
+    /// The position in the statement, in characters, starting at 1.
     pub position: Option<usize>,
 }
 
@@ -18,13 +18,13 @@ pub type Result<T = (), E = SqlError> = std::result::Result<T, E>;
 const STALE: &str = "cached plan must not change result type";
 
 impl SqlError {
-    /// A prepared statement's columns have changed.
+    /// Returns the error for a prepared statement whose result columns have changed.
     #[must_use]
     pub fn stale() -> Self {
         Self::new("0A000", STALE).with_hint("Prepare it again.")
     }
 
-    /// Where PostgreSQL raises it, if drivers go by that: asyncpg and JDBC then prepare again by themselves.
+    /// Returns the PostgreSQL routine that raises this error, if drivers depend on it: asyncpg and JDBC use it to re-prepare a statement automatically.
     #[must_use]
     pub fn routine(&self) -> Option<&'static str> {
         (self.message == STALE).then_some("RevalidateCachedQuery")

@@ -1,7 +1,7 @@
 //! The console's two listeners, and a task for each connection.
 
 use super::{Console, http, wire};
-use crate::limits::{CONNECTIONS_MAX, CONSOLE_DRAIN, CONSOLE_STALL, RETRY_FIRST_MS};
+use crate::limits::{CONNECTIONS_MAX, CONSOLE_DRAIN_TIMEOUT, CONSOLE_STALL_TIMEOUT, RETRY_FIRST_MS};
 use socket2::{SockRef, TcpKeepalive};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,13 +12,13 @@ use tokio::time::{sleep, timeout};
 
 #[derive(Default)]
 pub struct Listeners {
-    /// For PostgreSQL's protocol.
+    /// The listener for the PostgreSQL wire protocol.
     pub postgres: Option<TcpListener>,
     pub http: Option<TcpListener>,
 }
 
 impl Console {
-    /// Serves until `stop` ends. Then statements are interrupted, and clients are told why.
+    /// Serves clients until `stop` completes, then interrupts running statements and tells the clients why.
     pub async fn serve(self: Arc<Self>, listeners: Listeners, stop: impl Future<Output = ()>) {
         let stop = async {
             stop.await;
@@ -40,12 +40,12 @@ impl Console {
             tokio::select! {
                 () = self.stopping.cancelled() => break,
                 Some(_) = connections.join_next() => {}
-                // What is beyond waits at the kernel.
+                // Connections beyond the limit wait in the kernel's backlog.
                 accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
                     Ok((tcp, address)) => {
                         tcp.set_nodelay(true).ok();
-                        // A subscriber whose machine is gone would hold its place for ever.
-                        SockRef::from(&tcp).set_tcp_keepalive(&TcpKeepalive::new().with_time(CONSOLE_STALL)).ok();
+                        // Without keepalives, a subscriber whose machine has failed would occupy its connection slot forever.
+                        SockRef::from(&tcp).set_tcp_keepalive(&TcpKeepalive::new().with_time(CONSOLE_STALL_TIMEOUT)).ok();
                         connections.spawn(serve(Arc::clone(self), tcp, address));
                     }
                     Err(error) => {
@@ -56,6 +56,6 @@ impl Console {
             }
         }
         drop(listener);
-        let _ = timeout(CONSOLE_DRAIN, async { while connections.join_next().await.is_some() {} }).await;
+        let _ = timeout(CONSOLE_DRAIN_TIMEOUT, async { while connections.join_next().await.is_some() {} }).await;
     }
 }

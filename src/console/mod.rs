@@ -1,13 +1,12 @@
-//! The console: the replica's tables and the daemon's state for any PostgreSQL tool, and over HTTP and WebSocket.
+//! The console: exposes the replica's tables and the daemon's state over the PostgreSQL wire protocol, HTTP and WebSocket.
 //!
-//! [`wire`] and [`http`] speak the protocols. Each client has a [`session`], which runs the [`statement`]s about itself and about the
-//! daemon, and hands every other to the [`mod@engine`].
+//! [`wire`] and [`http`] implement the protocols. Each client has a [`session`], which runs the [`statement`]s that concern the session or the daemon itself, and passes all others to the [`mod@engine`].
 
 pub mod basic;
 mod commands;
 mod daemon;
 pub mod database;
-mod door;
+mod auth;
 pub mod engine;
 pub mod error;
 pub mod http;
@@ -23,7 +22,7 @@ pub mod values;
 mod views;
 pub mod wire;
 
-pub use door::Door;
+pub use auth::Authenticator;
 pub use listen::Listeners;
 
 use crate::admin::Inspect;
@@ -39,27 +38,27 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 use tokio_util::sync::CancellationToken;
 
-/// What all sessions share.
+/// The state that all sessions share.
 pub struct Console {
     engine: Arc<dyn Engine>,
     daemon: Arc<Daemon>,
     views: Vec<Arc<dyn View>>,
-    door: Door,
+    authenticator: Authenticator,
     sessions: Registry,
     stopping: CancellationToken,
 }
 
 impl Console {
     /// # Errors
-    /// The engine does not start.
-    pub fn new(config: &ConsoleConfig, door: Door, inspect: Arc<dyn Inspect>) -> Result<Arc<Self>> {
+    /// Fails if the query engine cannot be started.
+    pub fn new(config: &ConsoleConfig, authenticator: Authenticator, inspect: Arc<dyn Inspect>) -> Result<Arc<Self>> {
         let daemon = Arc::new(Daemon::new(inspect, config.keys.clone()));
         let (engine, views) = (engine(config)?, views::all(&daemon));
         Ok(Arc::new(Self {
             engine,
             daemon,
             views,
-            door,
+            authenticator,
             sessions: Registry::default(),
             stopping: CancellationToken::new(),
         }))
@@ -81,12 +80,12 @@ fn engine(_: &ConsoleConfig) -> Result<Arc<dyn Engine>> {
     Ok(Arc::new(basic::BasicEngine))
 }
 
-/// Since 1970.
+/// Returns the current time in microseconds since the Unix epoch.
 fn now_micros() -> u64 {
     u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros()).unwrap_or_default()
 }
 
-/// What nobody can guess.
+/// Returns a cryptographically secure random value.
 fn random<T>() -> T
 where
     StandardUniform: Distribution<T>,

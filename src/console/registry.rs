@@ -1,4 +1,4 @@
-//! The sessions that there are, so that one connection can cancel another's statement.
+//! The registry of open sessions, which lets one connection cancel another's statement.
 
 use super::error::{Result, SqlError};
 use super::session::Cancel;
@@ -13,13 +13,13 @@ pub struct Registry(Arc<Mutex<Sessions>>);
 
 #[derive(Default)]
 struct Sessions {
-    last: i32,
-    /// Each one's secret, by its number.
+    last_pid: i32,
+    /// Each session's secret key and cancel handle, by process ID.
     by_pid: BTreeMap<i32, (i32, Arc<Cancel>)>,
 }
 
-/// A session's place, until it is dropped.
-pub struct Ticket {
+/// A session's entry in the registry. Dropping it unregisters the session.
+pub struct Registration {
     pub pid: i32,
     pub secret: i32,
     pub cancel: Arc<Cancel>,
@@ -27,32 +27,32 @@ pub struct Ticket {
 }
 
 impl Registry {
-    pub fn enter(&self) -> Result<Ticket> {
+    pub fn register(&self) -> Result<Registration> {
         let mut sessions = self.0.lock();
         if sessions.by_pid.len() >= CONSOLE_SESSIONS_MAX {
             let message = format!("too many clients already: the console has {CONSOLE_SESSIONS_MAX} sessions");
             return Err(SqlError::new("53300", message).with_hint("Close some, or use a pool."));
         }
-        let mut pid = sessions.last % i32::MAX + 1;
+        let mut pid = sessions.last_pid % i32::MAX + 1;
         while sessions.by_pid.contains_key(&pid) {
             pid = pid % i32::MAX + 1;
         }
-        let ticket = Ticket { pid, secret: super::random(), cancel: Arc::default(), registry: self.clone() };
-        sessions.last = pid;
-        sessions.by_pid.insert(pid, (ticket.secret, Arc::clone(&ticket.cancel)));
+        let registration = Registration { pid, secret: super::random(), cancel: Arc::default(), registry: self.clone() };
+        sessions.last_pid = pid;
+        sessions.by_pid.insert(pid, (registration.secret, Arc::clone(&registration.cancel)));
         ::metrics::gauge!(CONSOLE_SESSIONS).set(sessions.by_pid.len() as f64);
-        Ok(ticket)
+        Ok(registration)
     }
 
-    /// Whoever guesses wrong is told nothing.
+    /// Cancels a session's running statement. A wrong process ID or secret key is silently ignored.
     pub fn cancel(&self, pid: i32, secret: i32) {
-        if let Some((_, cancel)) = self.0.lock().by_pid.get(&pid).filter(|(known, _)| *known == secret) {
-            cancel.ask();
+        if let Some((_, cancel)) = self.0.lock().by_pid.get(&pid).filter(|(expected, _)| *expected == secret) {
+            cancel.request();
         }
     }
 }
 
-impl Drop for Ticket {
+impl Drop for Registration {
     fn drop(&mut self) {
         let mut sessions = self.registry.0.lock();
         sessions.by_pid.remove(&self.pid);

@@ -1,6 +1,6 @@
-//! The running replica as the console's [`Database`].
+//! Implements the console's [`Database`] on the running replica.
 //!
-//! A table of one's own always has a key. One that SQL creates without gets a last column for it, which nobody sees here.
+//! A local table always has a key. A table that SQL creates without one gets a hidden key column at the end, which the console never exposes.
 
 use super::database::{
     Change, Database, Page, Pages, RowChange, SEQUENCES, Savepoint, Table, TableColumn, TextColumn, Transaction,
@@ -10,7 +10,7 @@ use super::error::{Result, SqlError};
 use crate::admin::Inspect;
 use crate::applier::ScanAt;
 use crate::applier::local::{AnyTable, FeedChange, FeedEvent, LocalChange, LocalTables, LocalTransaction};
-use crate::local::{LocalError, Reason, Shape};
+use crate::local::{LocalError, Reason, LocalLayout};
 use crate::record::{Key, LocalColumn, PackedRows, split_table_name, table_name};
 use crate::tablet::KeyRange;
 use async_trait::async_trait;
@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 const HIDDEN_KEY: &str = "untorn_row";
 
 /// # Errors
-/// This process does not lead, or the replica is a PostgreSQL server.
+/// Fails if this process is not the leader, or the replica is a PostgreSQL server.
 pub fn database(inspect: &dyn Inspect) -> Result<Arc<dyn Database>> {
     Ok(Arc::new(Replica(inspect.local_tables()?)))
 }
@@ -56,18 +56,18 @@ impl From<LocalError> for SqlError {
 
 struct Replica(LocalTables);
 
-fn has_hidden_key(shape: &Shape) -> bool {
-    shape.table.columns.last().is_some_and(|last| last.key && last.name == HIDDEN_KEY)
+fn has_hidden_key(layout: &LocalLayout) -> bool {
+    layout.table.columns.last().is_some_and(|last| last.key && last.name == HIDDEN_KEY)
 }
 
 fn full_name(table: &Table) -> String {
     table_name(&table.schema, &table.name)
 }
 
-fn described(table: &AnyTable) -> Arc<Table> {
+fn describe_table(table: &AnyTable) -> Arc<Table> {
     let columns = match table {
-        AnyTable::Local(shape) => {
-            let shown = shape.table.columns.iter().take(shape.table.columns.len() - usize::from(has_hidden_key(shape)));
+        AnyTable::Local(layout) => {
+            let visible = layout.table.columns.iter().take(layout.table.columns.len() - usize::from(has_hidden_key(layout)));
             let column = |LocalColumn { name, type_name, key, not_null, default }| TableColumn {
                 name,
                 type_name,
@@ -75,7 +75,7 @@ fn described(table: &AnyTable) -> Arc<Table> {
                 not_null,
                 default,
             };
-            shown.cloned().map(column).collect()
+            visible.cloned().map(column).collect()
         }
         AnyTable::Replicated(_) => {
             let columns = table.columns().into_iter();
@@ -107,17 +107,17 @@ impl Database for Replica {
     }
 
     fn tables(&self) -> Vec<Arc<Table>> {
-        self.0.all().iter().map(described).filter(|table| !(table.is_local && table.name == SEQUENCES)).collect()
+        self.0.all().iter().map(describe_table).filter(|table| !(table.is_local && table.name == SEQUENCES)).collect()
     }
 
     fn table(&self, schema: &str, name: &str) -> Option<Arc<Table>> {
-        // A change stream service may name a table without a schema.
+        // A CDC service may name a table without a schema.
         let bare = || self.0.named(name).filter(|_| schema == "public" && split_table_name(name).is_none());
-        self.0.named(&table_name(schema, name)).or_else(bare).as_ref().map(described)
+        self.0.named(&table_name(schema, name)).or_else(bare).as_ref().map(describe_table)
     }
 
     fn begin(&self, at: ScanAt) -> Result<Arc<dyn Transaction>> {
-        Ok(ReplicaTransaction::of(self.0.begin(at)?, false))
+        Ok(ReplicaTransaction::shared(self.0.begin(at)?, false))
     }
 
     async fn create_table(&self, name: &str, columns: Vec<TableColumn>) -> Result {
@@ -154,17 +154,17 @@ impl Database for Replica {
     async fn subscribe(&self, table: &Table, with_rows: bool) -> Result<BoxStream<'static, Result<Update>>> {
         let (width, has_key) = (table.columns.len(), table.columns.iter().any(|column| column.key));
         let feed = self.0.subscribe(self.0.table(&full_name(table))?, with_rows, !has_key).await?;
-        let shown = move |mut values: Values| {
+        let fit_to_width = move |mut values: Values| {
             values.resize(width, None);
             values
         };
         let change = move |change| match change {
-            FeedChange::Upsert(values) => RowChange::Upsert(shown(values)),
-            FeedChange::Delete(values) => RowChange::Delete(shown(values)),
+            FeedChange::Upsert(values) => RowChange::Upsert(fit_to_width(values)),
+            FeedChange::Delete(values) => RowChange::Delete(fit_to_width(values)),
         };
         let updates = try_unfold(feed, move |mut feed| async move {
             let update = match feed.next().await? {
-                FeedEvent::Rows { time, rows } => Update::Rows { time, rows: rows.into_iter().map(shown).collect() },
+                FeedEvent::Rows { time, rows } => Update::Rows { time, rows: rows.into_iter().map(fit_to_width).collect() },
                 FeedEvent::Transaction { time, changes } => {
                     Update::Transaction { time, changes: changes.into_iter().map(change).collect() }
                 }
@@ -179,25 +179,25 @@ impl Database for Replica {
 struct ReplicaTransaction {
     transaction: Arc<LocalTransaction>,
     has_written: AtomicBool,
-    /// Held by a write. True once another stands for the transaction.
+    /// Locked for the duration of a write. Becomes true once a rollback to a savepoint has replaced this handle with a new one.
     is_replaced: tokio::sync::Mutex<bool>,
 }
 
 impl ReplicaTransaction {
-    fn of(transaction: Arc<LocalTransaction>, has_written: bool) -> Arc<dyn Transaction> {
+    fn shared(transaction: Arc<LocalTransaction>, has_written: bool) -> Arc<dyn Transaction> {
         Arc::new(Self { transaction, has_written: has_written.into(), is_replaced: false.into() })
     }
 
-    /// The table, unless its columns have changed since the statement was planned.
+    /// Looks up the table, and fails if its columns have changed since the statement was planned.
     fn table(&self, table: &Table) -> Result<AnyTable> {
-        let found = self.transaction.table_numbered(&full_name(table), table.id)?;
+        let found = self.transaction.table_by_id(&full_name(table), table.id)?;
         if let AnyTable::Replicated(versions) = &found {
-            let now = versions
+            let current = versions
                 .last()
                 .into_iter()
                 .flat_map(|schema| &schema.columns)
                 .map(|column| (&column.name, &column.type_name));
-            if !now.eq(table.columns.iter().map(|column| (&column.name, &column.type_name))) {
+            if !current.eq(table.columns.iter().map(|column| (&column.name, &column.type_name))) {
                 return Err(SqlError::new(
                     "40001",
                     format!("the columns of {} have changed just now; run the statement again", found.name()),
@@ -208,61 +208,60 @@ impl ReplicaTransaction {
     }
 }
 
-/// What the engine names a row by: the texts of its key, from which a delete is made.
-fn row_name(shape: &Shape, row: &[u8]) -> Key {
-    Key::from_columns(shape.key_texts(row).iter().map(|text| &text[..]))
+/// Returns the key by which the engine identifies a row. It consists of the key columns' text values, from which a delete can be built.
+fn row_key(layout: &LocalLayout, row: &[u8]) -> Key {
+    Key::from_columns(layout.key_texts(row).iter().map(|text| &text[..]))
 }
 
-fn key_texts(name: &Key) -> Vec<Bytes> {
-    name.columns().unwrap_or_default().into_iter().map(Bytes::from).collect()
+fn key_texts(key: &Key) -> Vec<Bytes> {
+    key.columns().unwrap_or_default().into_iter().map(Bytes::from).collect()
 }
 
-fn page(table: &AnyTable, rows: &PackedRows, wanted: &[usize], with_keys: bool) -> Page {
+fn page(table: &AnyTable, rows: &PackedRows, indexes: &[usize], with_keys: bool) -> Page {
     let column = || TextColumn {
         text: Vec::with_capacity(8 * rows.len()),
         ends: Vec::with_capacity(rows.len()),
         is_null: Vec::with_capacity(rows.len()),
     };
-    let mut columns: Vec<_> = wanted.iter().map(|_| column()).collect();
-    for row in rows.iter().filter(|_| !wanted.is_empty()) {
-        table.pick(row.row, wanted, |number, cell| columns[number].push(cell));
+    let mut columns: Vec<_> = indexes.iter().map(|_| column()).collect();
+    for row in rows.iter().filter(|_| !indexes.is_empty()) {
+        table.pick(row.row, indexes, |index, cell| columns[index].push(cell));
     }
     let keys = match table {
-        AnyTable::Local(shape) if with_keys => rows.iter().map(|row| row_name(shape, row.row)).collect(),
+        AnyTable::Local(layout) if with_keys => rows.iter().map(|row| row_key(layout, row.row)).collect(),
         _ => Vec::new(),
     };
     Page { rows: rows.len(), keys, columns }
 }
 
-/// Keys for rows that have none: they rise within a statement, and with time.
+/// Generates hidden keys for new rows. They increase within a statement, and over time.
 fn hidden_keys() -> impl Iterator<Item = Option<Bytes>> {
     let now = super::now_micros();
     let statement: u64 = rand::rngs::SmallRng::from_os_rng().random();
     (0_u64..).map(move |row| Some(format!("{now:013x}{statement:016x}{row:08x}").into()))
 }
 
-/// An update that keeps its key is a put. A hidden key is not kept: subscribers must hear which row went. Deletes come before all puts,
-/// so that rows may swap their keys.
-fn local_changes(shape: &Shape, changes: Vec<Change>) -> Result<Vec<LocalChange>> {
-    let mut hidden = has_hidden_key(shape).then(hidden_keys);
+/// Converts the engine's changes to local changes. An update that keeps its key becomes a put. A hidden key is never kept, because subscribers must learn which row was replaced. The deletes of changed keys come before all puts, so that rows can swap keys.
+fn local_changes(layout: &LocalLayout, changes: Vec<Change>) -> Result<Vec<LocalChange>> {
+    let mut hidden = has_hidden_key(layout).then(hidden_keys);
     let (mut moved, mut local) = (Vec::new(), Vec::with_capacity(changes.len()));
     for change in changes {
         local.push(match (change, &mut hidden) {
-            (Change::Delete(name), _) => LocalChange::Delete(key_texts(&name)),
+            (Change::Delete(key), _) => LocalChange::Delete(key_texts(&key)),
             (Change::Insert(values), None) => LocalChange::Insert(values),
             (Change::Put(values), None) => LocalChange::Put(values),
             (Change::Insert(values) | Change::Put(values), Some(keys)) => {
                 LocalChange::Put(values.into_iter().chain(keys.next()).collect())
             }
-            (Change::Update(name, values), Some(keys)) => {
-                moved.push(LocalChange::Delete(key_texts(&name)));
+            (Change::Update(key, values), Some(keys)) => {
+                moved.push(LocalChange::Delete(key_texts(&key)));
                 LocalChange::Put(values.into_iter().chain(keys.next()).collect())
             }
-            (Change::Update(name, values), None) if row_name(shape, &shape.put(&values)?.row) == name => {
+            (Change::Update(key, values), None) if row_key(layout, &layout.put(&values)?.row) == key => {
                 LocalChange::Put(values)
             }
-            (Change::Update(name, values), None) => {
-                moved.push(LocalChange::Delete(key_texts(&name)));
+            (Change::Update(key, values), None) => {
+                moved.push(LocalChange::Delete(key_texts(&key)));
                 LocalChange::Insert(values)
             }
         });
@@ -274,11 +273,11 @@ fn local_changes(shape: &Shape, changes: Vec<Change>) -> Result<Vec<LocalChange>
 #[async_trait]
 impl Transaction for ReplicaTransaction {
     fn scan(&self, table: &Table, columns: &[usize], with_keys: bool) -> Result<Pages> {
-        let (table, wanted) = (self.table(table)?, columns.to_vec());
+        let (table, indexes) = (self.table(table)?, columns.to_vec());
         let scan = self.transaction.scan(&table, KeyRange::default(), None)?;
-        // Who selects from a small table of his own without ORDER BY likes to see it in order.
+        // Users expect to see a small local table in order even without ORDER BY.
         let scan = if table.id().is_local() { scan } else { scan.in_any_order() };
-        let pages = try_unfold((scan, table, wanted), move |(mut scan, table, wanted)| async move {
+        let pages = try_unfold((scan, table, indexes), move |(mut scan, table, wanted)| async move {
             let Some(rows) = scan.next().await? else { return Ok(None) };
             Ok(Some((page(&table, &rows, &wanted, with_keys), (scan, table, wanted))))
         });
@@ -288,14 +287,14 @@ impl Transaction for ReplicaTransaction {
     async fn get(&self, table: &Table, key: &[Bytes]) -> Result<Option<(Key, Values)>> {
         let table = self.table(table)?;
         let key = match table.key(key) {
-            // No row has a key that its column cannot hold.
+            // A key that is not valid for its column matches no row.
             Err(error) if matches!(error.reason, Reason::OutOfRange | Reason::TooLong | Reason::TooLarge) => {
                 return Ok(None);
             }
             key => key?,
         };
         let row = self.transaction.get(&table, &key).await?;
-        Ok(row.map(|row| (table.writable().map_or(key, |shape| row_name(shape, &row)), table.values(&row))))
+        Ok(row.map(|row| (table.writable().map_or(key, |layout| row_key(layout, &row)), table.values(&row))))
     }
 
     async fn write(&self, table: &Table, changes: Vec<Change>) -> Result {
@@ -319,11 +318,11 @@ impl Transaction for ReplicaTransaction {
         if has_written {
             self.transaction.roll_back_to(savepoint).await?;
         }
-        Ok(Self::of(Arc::clone(&self.transaction), has_written))
+        Ok(Self::shared(Arc::clone(&self.transaction), has_written))
     }
 
     async fn commit(&self) -> Result {
-        // One that has only read has nothing to lose, however long it took.
+        // A read-only transaction has nothing to commit, so it succeeds however long it took.
         if !self.has_written.load(Relaxed) {
             self.transaction.rollback();
             return Ok(());

@@ -4,25 +4,25 @@ use crate::admin::Format;
 use clap::Args;
 use std::path::PathBuf;
 
-/// Shows whole transactions arriving, in one process and without set-up.
+/// Demonstrates atomic replication in one process, without any setup.
 #[derive(Args, Clone, Debug)]
 pub struct DemoArgs {
     /// How many seconds the demo runs [default: until q or Ctrl-C on a terminal, else 20]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub seconds: Option<u64>,
-    /// Tablets of the source
+    /// Number of source tablets
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub source_tablets: u16,
-    /// Tablets of the replica
+    /// Number of replica tablets
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub replica_tablets: u16,
-    /// Decide transactions as soon as their Commit record is known: readers will see parts of them
+    /// Commit transactions as soon as their Commit record arrives, so that readers see partial transactions
     #[arg(long)]
     pub without_gate: bool,
-    /// Keep log and tablets in this folder, which must be new or empty [default: a temporary one]
+    /// Keep the transaction log and the tablets in this directory, which must be new or empty [default: a temporary directory]
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
-    /// A screen or plain lines and a summary, or JSON with the result on the last line
+    /// Output format: text (a live screen or plain lines, then a summary), or JSON with the result on the last line
     #[arg(long, value_enum, default_value_t = Format::Text)]
     pub format: Format,
 }
@@ -46,7 +46,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_that_make_no_demo_are_refused() {
+    fn invalid_values_are_rejected() {
         for wrong in ["--seconds=0", "--source-tablets=0", "--replica-tablets=65", "--format=xml"] {
             assert!(Cli::try_parse_from(["demo", wrong]).is_err(), "{wrong}");
         }

@@ -1,9 +1,6 @@
-//! The auditor: reads all accounts, again and again, and knows what they must add up to.
+//! The auditor repeatedly reads all accounts and checks them against the source.
 //!
-//! It reads the replica as any reader would, through read points. At `safe` and at older times the sum must be right,
-//! and every row must be the source's at that time. At `latest` no order between transactions is promised: a transfer
-//! may be seen before an earlier one of the same account, and then the sum is off although every transfer is whole. So
-//! there the auditor looks at each transfer: seen on one of its accounts, it must be seen on all.
+//! It reads the replica through read points, like any other reader. At `safe` and at older times, the sum must be correct and every row must match the source at that time. At `latest`, no order between transactions is guaranteed: a transfer may be visible before an earlier one on the same account, so the sum can be off although every transfer is atomic. There the auditor checks each transfer instead: if it is visible on one of its accounts, it must be visible on all.
 
 use super::bank::Bank;
 use super::history::HistoryDifference;
@@ -19,75 +16,74 @@ use rand::{Rng, SeedableRng};
 use std::time::Duration;
 use tokio::time::{MissedTickBehavior, interval};
 
-/// How often each of the two readers takes a snapshot: together somewhat above the 50 a second that are promised, and
-/// below half a core at about 6 ms of processor time for each. Two, so that waiting for a tablet costs no snapshots.
-const EVERY: Duration = Duration::from_millis(32);
-/// How far back older times reach, in microseconds.
+/// How often each of the two readers takes a snapshot. Together they slightly exceed the promised 50 per second, and use less than half a core at about 6 ms of CPU per snapshot. There are two so that no snapshots are missed while one waits for a tablet.
+const SNAPSHOT_INTERVAL: Duration = Duration::from_millis(32);
+/// How far before safe time an older read may be, in microseconds.
 const OLDER_MICROS: u64 = 2_000_000;
 
-/// What a read point is called.
+/// The kind of read point that a snapshot uses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReadKind {
     Safe,
     Latest,
-    /// A hybrid time below safe time.
+    /// A hybrid time before safe time.
     Older,
 }
 
-/// All accounts as one read point shows them.
+/// All accounts as visible at one read point.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AccountsRead {
-    /// The balance of each account and since when, `None` where there is no row.
+    /// Each account's balance and its commit time, or `None` if there is no row.
     pub accounts: Vec<Option<(i64, HybridTime)>>,
-    /// Rows that are no account, or an account's second row.
-    pub strange: u64,
+    /// The number of rows that are not a valid account, or that duplicate one.
+    pub unexpected: u64,
 }
 
 impl AccountsRead {
     fn empty(accounts: usize) -> Self {
-        Self { accounts: vec![None; accounts], strange: 0 }
+        Self { accounts: vec![None; accounts], unexpected: 0 }
     }
 
-    fn take(&mut self, row: &VersionedRow) {
+    fn add(&mut self, row: &VersionedRow) {
         match (account(&row.key).and_then(|account| self.accounts.get_mut(account)), balance(row)) {
-            (Some(held @ None), Some(balance)) => *held = Some((balance, row.time)),
-            _ => self.strange += 1,
+            (Some(slot @ None), Some(balance)) => *slot = Some((balance, row.time)),
+            _ => self.unexpected += 1,
         }
     }
 
-    /// Whether any account is there.
+    /// Whether any account exists.
     fn is_open(&self) -> bool {
         self.accounts.iter().any(Option::is_some)
     }
 
-    /// Says why no reader may see this: accounts are opened all at once, and nobody else writes rows.
-    fn wrong(&self) -> Option<String> {
-        if self.strange > 0 {
-            return Some(format!("{} rows that the source never had", self.strange));
+    /// Returns why this snapshot is invalid at any read point: all accounts are opened in one transaction, and no other rows are written.
+    fn check_rows(&self) -> Option<String> {
+        if self.unexpected > 0 {
+            return Some(format!("{} rows that the source never had", self.unexpected));
         }
-        let (held, all) = (self.accounts.iter().flatten().count(), self.accounts.len());
-        (held != 0 && held != all).then(|| format!("{held} of {all} accounts"))
+        let (present, all) = (self.accounts.iter().flatten().count(), self.accounts.len());
+        (present != 0 && present != all).then(|| format!("{present} of {all} accounts"))
     }
 
-    /// Says why this is not what the source held at any time: no transfer changes the sum.
-    fn wrong_sum(&self) -> Option<String> {
+    /// Returns why the sum is wrong, if it is. No transfer changes the sum.
+    fn check_sum(&self) -> Option<String> {
         let expected = self.accounts.len() as i64 * OPENING_BALANCE;
         let sum: i64 = self.accounts.iter().flatten().map(|(balance, _)| balance).sum();
         (self.is_open() && sum != expected).then(|| format!("the accounts hold {sum}, not {expected}"))
     }
 
-    /// Says how this differs from the source's books.
-    fn wrong_books(&self, books: &[Option<i64>]) -> Option<String> {
+    /// Returns how this snapshot differs from the source's balances, if it does.
+    fn check_balances(&self, expected: &[Option<i64>]) -> Option<String> {
         let ours = self.accounts.iter().map(|account| account.map(|(balance, _)| balance));
-        let differ = ours.zip(books).filter(|(ours, books)| ours != *books).count();
+        let differ = ours.zip(expected).filter(|(ours, books)| ours != *books).count();
         (differ > 0).then(|| format!("{differ} accounts are not as the source had them then"))
     }
 }
 
-/// Reads all accounts at a read point, one replica tablet after another, as any reader with a read point may.
+/// Reads all accounts at a read point, one replica tablet after another, as any reader may.
 ///
 /// # Errors
-/// The first that a tablet answers.
+/// Returns the first error from a tablet.
 pub async fn read_accounts(
     replica: &dyn Replica,
     table: TableId,
@@ -100,7 +96,7 @@ pub async fn read_accounts(
         loop {
             let request = ReadRequest { table, at, key: None, after, history: false, max_bytes: PAGE_BYTES };
             let page = replica.read(tablet, request).await?;
-            page.rows.iter().for_each(|row| snapshot.take(row));
+            page.rows.iter().for_each(|row| snapshot.add(row));
             after = page.more_after;
             if after.is_none() {
                 break;
@@ -110,18 +106,18 @@ pub async fn read_accounts(
     Ok(snapshot)
 }
 
-/// What a reader must remember between snapshots.
+/// The state that a reader keeps between snapshots.
 #[derive(Debug, Default)]
 pub struct Auditor {
-    /// The highest safe time seen: it never goes back.
+    /// The highest safe time seen. Safe time must never decrease.
     safe: HybridTime,
-    /// Whether the accounts were seen at `latest`: they never go away again.
+    /// Whether the accounts have been visible at `latest`. They must never disappear again.
     opened: bool,
 }
 
 impl Auditor {
-    /// Says what is wrong with a snapshot, if anything is.
-    pub fn judge(
+    /// Returns what is wrong with a snapshot, if anything.
+    pub fn check(
         &mut self,
         kind: ReadKind,
         at: ReadPoint,
@@ -129,32 +125,32 @@ impl Auditor {
         bank: &Mutex<Bank>,
     ) -> Option<String> {
         let bank = || bank.lock();
-        let mut wrong = snapshot.wrong();
+        let mut violation = snapshot.check_rows();
         match kind {
             ReadKind::Latest => {
-                let gone = self.opened && !snapshot.is_open();
+                let vanished = self.opened && !snapshot.is_open();
                 self.opened |= snapshot.is_open();
-                wrong = wrong.or_else(|| gone.then(|| "the accounts are gone".into()));
-                wrong = wrong.or_else(|| bank().seen_in_part(&snapshot.accounts));
+                violation = violation.or_else(|| vanished.then(|| "the accounts are gone".into()));
+                violation = violation.or_else(|| bank().find_torn(&snapshot.accounts));
             }
             ReadKind::Safe | ReadKind::Older => {
-                wrong = wrong.or_else(|| snapshot.wrong_sum());
-                wrong = wrong.or_else(|| snapshot.wrong_books(&bank().at(at.time)?));
+                violation = violation.or_else(|| snapshot.check_sum());
+                violation = violation.or_else(|| snapshot.check_balances(&bank().at(at.time)?));
             }
         }
         if kind == ReadKind::Safe {
-            wrong = wrong.or_else(|| (at.time < self.safe).then(|| "safe time went back".into()));
+            violation = violation.or_else(|| (at.time < self.safe).then(|| "safe time went back".into()));
             self.safe = self.safe.max(at.time);
         }
-        let place = match kind {
+        let read_point = match kind {
             ReadKind::Safe => "safe",
             ReadKind::Latest => "latest",
             ReadKind::Older => "an older time",
         };
-        wrong.map(|wrong| format!("at {place}: {wrong}"))
+        violation.map(|wrong| format!("at {read_point}: {wrong}"))
     }
 
-    /// Reads one snapshot after another, for ever.
+    /// Reads one snapshot after another. Never returns.
     async fn read(
         mut self,
         replica: &dyn Replica,
@@ -165,7 +161,7 @@ impl Auditor {
     ) {
         let accounts = bank.lock().accounts();
         let mut random = SmallRng::seed_from_u64(seed);
-        let mut ticks = interval(EVERY);
+        let mut ticks = interval(SNAPSHOT_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         for kind in [ReadKind::Safe, ReadKind::Latest, ReadKind::Older, ReadKind::Latest].into_iter().cycle() {
             ticks.tick().await;
@@ -179,10 +175,10 @@ impl Auditor {
                 ReadKind::Older => ReadPoint { time: older(safe.time, &mut random), ..safe },
             };
             match read_accounts(replica, table, at, accounts).await {
-                Ok(snapshot) => progress.snapshot(self.judge(kind, at, &snapshot, bank)),
+                Ok(snapshot) => progress.snapshot(self.check(kind, at, &snapshot, bank)),
                 Err(error) => {
                     tracing::debug!(%error, ?kind, "the replica did not answer the auditor");
-                    progress.refused();
+                    progress.read_failed();
                 }
             }
         }
@@ -196,24 +192,23 @@ pub async fn audit(replica: &dyn Replica, table: &str, bank: &Mutex<Bank>, progr
     );
 }
 
-/// A time somewhat below safe time.
+/// Returns a random time shortly before safe time.
 fn older(safe: HybridTime, random: &mut SmallRng) -> HybridTime {
     let back = random.random_range(0..OLDER_MICROS).min(safe.micros());
     HybridTime::from_u64(safe.to_u64() - HybridTime::from_micros(back).to_u64())
 }
 
-/// Compares the full version history of the replica at a read point with the source's, and the newest rows with the
-/// source's books. The second part is whether those rows are equal.
+/// Compares the replica's full version history at a read point with the source's, and its newest rows with the source's balances. The second value is whether those rows are equal.
 ///
 /// # Errors
-/// The first that a tablet answers.
+/// Returns the first error from a tablet.
 pub async fn compare(
     replica: &dyn Replica,
     table: Option<TableId>,
     at: ReadPoint,
     bank: &Mutex<Bank>,
 ) -> Result<(HistoryDifference, bool), TabletError> {
-    // The source is at rest; its books are not going to change while this reads.
+    // The source is idle, so its balances do not change during the comparison.
     let accounts = bank.lock().accounts();
     let mut compared = vec![false; accounts];
     let mut difference = HistoryDifference::default();
@@ -254,11 +249,11 @@ pub async fn compare(
     for account in (0..accounts).filter(|&account| !compared[account]) {
         bank.compare(account, Vec::new(), &mut difference);
     }
-    let equal = newest.wrong().is_none() && bank.at(bank.committed()).is_some_and(|b| newest.wrong_books(&b).is_none());
+    let equal = newest.check_rows().is_none() && bank.at(bank.committed()).is_some_and(|b| newest.check_balances(&b).is_none());
     Ok((difference, equal))
 }
 
-/// The account that a key names.
+/// Parses the account number from a key.
 fn account(key: &Key) -> Option<usize> {
     let columns = key.columns()?;
     let [column] = &columns[..] else { return None };

@@ -1,4 +1,4 @@
-//! The source's own books: what every account holds, held, and holds at any time. This is the oracle of the auditor.
+//! The source's record of every account's current and past balances. This is the auditor's oracle.
 
 use super::history::{AccountHistory, HistoryDifference};
 use crate::limits::DEMO_UNDO_VERSIONS;
@@ -9,12 +9,12 @@ use std::collections::VecDeque;
 struct Account {
     /// Its balance; `None` until the account is opened.
     balance: Option<i64>,
-    /// Held by a transaction that is not decided.
+    /// Whether an undecided transaction has locked the account.
     locked: bool,
     history: AccountHistory,
 }
 
-/// What one committed write replaced, and by what.
+/// The balance before and after one committed write.
 #[derive(Clone, Copy, Debug)]
 struct Undo {
     time: HybridTime,
@@ -23,8 +23,7 @@ struct Undo {
     after: i64,
 }
 
-/// A bank under strict two-phase locking: a transaction locks every account before it reads it and keeps the locks until
-/// it is decided, so the order of commit times is a serial order, and the sum never changes after the opening.
+/// A bank under strict two-phase locking: a transaction locks every account before reading it, and keeps the locks until it is decided. Commit time order is therefore a serial order, and the sum never changes once the accounts are opened.
 #[derive(Debug)]
 pub struct Bank {
     accounts: Vec<Account>,
@@ -36,7 +35,7 @@ pub struct Bank {
 }
 
 impl Bank {
-    /// A bank of so many accounts, none of them opened.
+    /// Creates a bank with this many accounts, none of them opened yet.
     #[must_use]
     pub fn new(accounts: u32) -> Self {
         Self {
@@ -48,7 +47,7 @@ impl Bank {
         }
     }
 
-    /// Locks an account and says what it holds (0 before it is opened), or `None` if another transaction holds it.
+    /// Locks an account and returns its balance (0 before it is opened), or `None` if another transaction has locked it.
     pub fn lock(&mut self, account: u32) -> Option<i64> {
         let account = self.accounts.get_mut(account as usize)?;
         if std::mem::replace(&mut account.locked, true) {
@@ -57,14 +56,14 @@ impl Bank {
         Some(account.balance.unwrap_or(0))
     }
 
-    /// Gives a lock back without a change.
+    /// Releases a lock without changing the balance.
     pub fn unlock(&mut self, account: u32) {
         if let Some(account) = self.accounts.get_mut(account as usize) {
             account.locked = false;
         }
     }
 
-    /// Commits new balances at a time above every earlier one, and gives the locks back. One entry an account.
+    /// Commits new balances, one per account, and releases their locks. `time` must be later than every earlier commit.
     pub fn commit(&mut self, time: HybridTime, balances: impl IntoIterator<Item = (u32, i64)>) {
         debug_assert!(time > self.committed, "commit times rise");
         for (number, balance) in balances {
@@ -91,7 +90,7 @@ impl Bank {
         self.committed
     }
 
-    /// What every account held at a time, or `None` if that is too long ago to be told.
+    /// Returns every account's balance at `time`, or `None` if the undo log does not reach back that far.
     #[must_use]
     pub fn at(&self, time: HybridTime) -> Option<Vec<Option<i64>>> {
         if time < self.undo_from {
@@ -104,12 +103,11 @@ impl Bank {
         Some(balances)
     }
 
-    /// Says which transaction a reader sees in part, of accounts that it sees at these balances and times.
+    /// Describes a partially visible transaction, if there is one, given the balances and commit times that a reader sees.
     ///
-    /// A transaction that is seen on one account must be seen on each of its accounts, or be hidden there by a newer
-    /// one. That holds whichever transactions the reader sees, and in whichever order it came to see them.
+    /// A transaction that is visible on one account must be visible on all of its accounts, unless a newer one has overwritten it there. This holds regardless of which transactions are visible, and of the order in which they became visible.
     #[must_use]
-    pub fn seen_in_part(&self, seen: &[Option<(i64, HybridTime)>]) -> Option<String> {
+    pub fn find_torn(&self, seen: &[Option<(i64, HybridTime)>]) -> Option<String> {
         for (account, version) in seen.iter().enumerate() {
             let Some((balance, time)) = version.filter(|&(_, time)| time > self.undo_from) else { continue };
             let first = self.undo.partition_point(|undo| undo.time < time);
@@ -126,13 +124,13 @@ impl Bank {
         None
     }
 
-    /// Bytes that the history takes.
+    /// The size of the history in bytes.
     #[must_use]
     pub fn history_bytes(&self) -> usize {
         self.history_bytes
     }
 
-    /// Compares an account's history with what the replica holds of it, in any order.
+    /// Compares an account's history with the replica's versions of it, which may be in any order.
     pub fn compare(&self, account: usize, replica: Vec<(HybridTime, Option<i64>)>, difference: &mut HistoryDifference) {
         match self.accounts.get(account) {
             Some(account) => difference.compare(&account.history, replica),
@@ -140,7 +138,6 @@ impl Bank {
         }
     }
 
-    /// How many accounts there are.
     #[must_use]
     pub fn accounts(&self) -> usize {
         self.accounts.len()
@@ -152,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_books_at_any_time_come_back() {
+    fn balances_can_be_read_at_any_time() {
         let mut bank = Bank::new(3);
         let at = HybridTime::from_u64;
         let mut commit = |time: u64, balances: &[(u32, i64)]| {
@@ -171,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_is_seen_in_part_where_an_account_is_older_than_it() {
+    fn a_transaction_is_torn_if_one_of_its_accounts_is_older() {
         let mut bank = Bank::new(3);
         let at = HybridTime::from_u64;
         for (time, balances) in [(10, &[(0, 5), (1, 5), (2, 5)][..]), (20, &[(0, 4), (1, 6)]), (30, &[(1, 1), (2, 10)])]
@@ -179,18 +176,18 @@ mod tests {
             balances.iter().for_each(|&(account, _)| assert!(bank.lock(account).is_some()));
             bank.commit(at(time), balances.iter().copied());
         }
-        let part = |seen: [(i64, u64); 3]| bank.seen_in_part(&seen.map(|(balance, time)| Some((balance, at(time)))));
-        assert_eq!(part([(5, 10), (5, 10), (5, 10)]), None);
-        assert_eq!(part([(4, 20), (1, 30), (10, 30)]), None);
-        // The second transaction is not there yet, the third is: whole transactions, although the sum is off.
-        assert_eq!(part([(5, 10), (1, 30), (10, 30)]), None);
-        assert_eq!(part([(4, 20), (5, 10), (5, 10)]).unwrap(), "1 of a transfer's 2 accounts");
-        assert_eq!(part([(4, 20), (1, 30), (5, 10)]).unwrap(), "1 of a transfer's 2 accounts");
-        assert_eq!(part([(7, 10), (5, 10), (5, 10)]).unwrap(), "account 0 holds 7, which it never did");
+        let torn = |seen: [(i64, u64); 3]| bank.find_torn(&seen.map(|(balance, time)| Some((balance, at(time)))));
+        assert_eq!(torn([(5, 10), (5, 10), (5, 10)]), None);
+        assert_eq!(torn([(4, 20), (1, 30), (10, 30)]), None);
+        // The third transaction is visible but the second is not yet. Each is atomic, although the sum is off.
+        assert_eq!(torn([(5, 10), (1, 30), (10, 30)]), None);
+        assert_eq!(torn([(4, 20), (5, 10), (5, 10)]).unwrap(), "1 of a transfer's 2 accounts");
+        assert_eq!(torn([(4, 20), (1, 30), (5, 10)]).unwrap(), "1 of a transfer's 2 accounts");
+        assert_eq!(torn([(7, 10), (5, 10), (5, 10)]).unwrap(), "account 0 holds 7, which it never did");
     }
 
     #[test]
-    fn a_locked_account_is_nobody_elses() {
+    fn account_locks_are_exclusive() {
         let mut bank = Bank::new(1);
         assert_eq!(bank.lock(0), Some(0));
         assert_eq!(bank.lock(0), None);
@@ -199,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_undone_too_long_ago_is_not_guessed() {
+    fn balances_older_than_the_undo_log_are_unknown() {
         let mut bank = Bank::new(1);
         for time in 1..=DEMO_UNDO_VERSIONS as u64 + 1 {
             bank.lock(0).unwrap();

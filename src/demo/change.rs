@@ -1,4 +1,4 @@
-//! What a source tablet's WAL keeps, and the protocol's record that it becomes when it is sent.
+//! The records in a demo source tablet's WAL, and their conversion to CDC protocol records.
 
 use crate::proto::cdc::{
     Aborted, Applying, CdcRecord, Column, Commit, Created, InvolvedTablet, OpId, Pending, Row, SafeTime, Schema,
@@ -11,50 +11,49 @@ use smallvec::SmallVec;
 /// The bank's only table.
 pub const TABLE: &str = "public.accounts";
 
-/// The number of a transaction of the source.
-pub type Number = u64;
+/// The number that identifies a source transaction.
+pub type TransactionNumber = u64;
 
-/// A record as the WAL keeps it: numbers instead of names, so that a backlog of a stalled reader stays small.
+/// A record as stored in the WAL. It uses numbers instead of names, so that a stalled reader's backlog stays small.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum DemoRecord {
-    /// The shape of the bank's table.
+    /// The schema of the bank's table.
     Schema,
-    /// A transaction began, and its Commit or Aborted record will stand in this WAL.
-    Created(Number),
-    /// A transaction is alive.
-    Pending(Number),
+    /// A transaction has started. Its Commit or Aborted record will appear in this WAL.
+    Created(TransactionNumber),
+    /// A transaction is still running.
+    Pending(TransactionNumber),
     /// An account's new balance.
     Write {
-        transaction: Number,
+        transaction: TransactionNumber,
         account: u32,
-        /// What it holds from the commit on.
+        /// The balance after the commit.
         balance: i64,
     },
-    /// This WAL carries no further write of the transaction.
+    /// This WAL contains no further writes of the transaction.
     Applying {
-        transaction: Number,
-        /// How many writes of it this WAL carries.
+        transaction: TransactionNumber,
+        /// The number of its writes in this WAL.
         records: u32,
     },
     /// The transaction is committed.
     Commit {
-        transaction: Number,
+        transaction: TransactionNumber,
         time: HybridTime,
         /// The tablets that it wrote to, each with its number of writes.
         involved: SmallVec<[(u16, u16); 4]>,
     },
     /// The transaction is aborted.
-    Aborted(Number),
-    /// This WAL carries nothing more of transactions committed at or below this time.
+    Aborted(TransactionNumber),
+    /// This WAL contains no further records of transactions committed at or before this time.
     SafeTime(HybridTime),
 }
 
 impl DemoRecord {
-    /// The record as it is sent from position `at`. `accounts` has the text of each account's number, `tablets` the
-    /// tablets' names.
+    /// Converts to the CDC record at position `at`. `accounts` contains each account's number as text, and `tablets` the tablets' names.
     #[must_use]
     pub fn record(&self, at: crate::record::OpId, accounts: &[Bytes], tablets: &[String]) -> CdcRecord {
-        let named = |number: Number| Some(name(number));
+        let named = |number: TransactionNumber| Some(name(number));
         let record = match *self {
             Self::Schema => Record::Schema(schema()),
             Self::Created(number) => Record::Created(Created { transaction: named(number) }),
@@ -90,7 +89,7 @@ impl DemoRecord {
         CdcRecord { at: Some(OpId { term: at.term, index: at.index }), record: Some(record) }
     }
 
-    /// About how many bytes the record takes when it is sent.
+    /// The approximate size of the record on the wire, in bytes.
     #[must_use]
     pub fn sent_bytes(&self) -> usize {
         match self {
@@ -102,20 +101,20 @@ impl DemoRecord {
     }
 }
 
-/// The shape of the bank's table.
+/// The schema of the bank's table.
 #[must_use]
 pub fn schema() -> Schema {
     let column = |name: &str, key| Column { name: name.into(), type_name: "int8".into(), key };
     Schema { table: TABLE.into(), version: 1, columns: vec![column("id", true), column("balance", false)] }
 }
 
-/// What the source calls a transaction: text, so that people can read it on the screen and ask `explain` for it.
-fn name(number: Number) -> SourceTransactionId {
+/// A transaction's ID at the source. It is text, so that users can read it on the screen and pass it to `explain`.
+fn name(number: TransactionNumber) -> SourceTransactionId {
     SourceTransactionId { id: format!("transfer-{number}").into(), incarnation: 0 }
 }
 
-/// The number of a transaction by its name; `None` for a name that the source never gave.
+/// Parses a transaction's number from its ID. Returns `None` for an ID that this source did not assign.
 #[must_use]
-pub fn number(transaction: &crate::record::SourceTransactionId) -> Option<Number> {
+pub fn number(transaction: &crate::record::SourceTransactionId) -> Option<TransactionNumber> {
     std::str::from_utf8(&transaction.id).ok()?.strip_prefix("transfer-")?.parse().ok()
 }

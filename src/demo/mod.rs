@@ -1,10 +1,6 @@
-//! `untorn demo`: the whole product in one process, under a workload that tears every replica that can be torn.
+//! `untorn demo`: the entire product in one process, under a workload designed to expose any torn read.
 //!
-//! The source universe is the demo's own ([`universe`], [`workload`], [`bank`]): tablets with a bank in memory, served
-//! by the product's CDC service over loopback gRPC, each stream late by a delay of its own. Everything from there on is
-//! the product: pullers, router, coordinator, transaction log, replica tablets. The [`auditor`] reads the replica as any
-//! reader does and holds it against the source's books; at the end every version is compared. Without the gate one
-//! decision point of the product is open, and the auditor, which does not know, counts what readers then see.
+//! Only the source is specific to the demo ([`source`], [`workload`], [`bank`]): in-memory tablets with bank accounts, served by the product's CDC service over loopback gRPC, each stream with a different delay. Everything downstream is the product: pullers, router, coordinator, transaction log and replica tablets. The [`auditor`] reads the replica like any other reader and checks it against the source's balances; at the end, every version is compared. `--without-gate` disables one check in the product, and the auditor, unaware of that, counts the torn reads that result.
 
 pub mod args;
 pub mod auditor;
@@ -12,7 +8,7 @@ pub mod bank;
 pub mod change;
 #[cfg(feature = "sql")]
 mod console;
-pub mod folder;
+pub mod directory;
 pub mod history;
 #[cfg(test)]
 mod naive;
@@ -21,8 +17,8 @@ pub mod progress;
 pub mod replica;
 pub mod report;
 pub mod screen;
-pub mod show;
-pub mod universe;
+pub mod output;
+pub mod source;
 pub mod users;
 pub mod workload;
 
@@ -34,14 +30,14 @@ use crate::coordinator::ReadPoint;
 use crate::record::{HybridTime, LogPosition};
 use crate::tablet::cdc_service::cdc_service;
 use bank::Bank;
-use folder::{DemoFolder, FolderError};
+use directory::{DemoDir, DemoDirError};
 use history::HistoryDifference;
 use parking_lot::Mutex;
 use progress::DemoProgress;
 use replica::Replica;
 use report::DemoReport;
 use screen::DemoView;
-use show::Show;
+use output::ProgressOutput;
 use std::convert::Infallible;
 use std::io::{self, Write};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -54,28 +50,28 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::transport::server::TcpIncoming;
-use universe::Universe;
+use source::DemoSource;
 use workload::Workload;
 
-/// Accounts of the bank: enough that transfers seldom meet, few enough that all of them are read 60 times a second.
+/// The number of accounts: enough that transfers seldom conflict, few enough to read all of them 60 times per second.
 const ACCOUNTS: u32 = 500;
-/// Where `status`, `explain` and `scan` look by default.
+/// The port that `status`, `explain` and `scan` connect to by default.
 const ADMIN_PORT: u16 = 7100;
-/// The same demo every time, as far as threads and clocks allow.
+/// A fixed seed makes runs repeatable, as far as threads and clocks allow.
 const SEED: u64 = 1808;
-/// How long the users work where nobody watches.
+/// The default duration when the output is not interactive.
 const SECONDS: u64 = 20;
-/// How long the replica may take to show the last transaction; then what is missing counts as lost.
-const CATCH_UP: Duration = Duration::from_secs(30);
+/// How long the replica may take to make the last transaction visible. Anything still missing then counts as lost.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The replica that the demo asks for.
+/// The configuration of the demo's replica.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Plan {
-    /// The folder of the transaction log and the tablets.
+    /// The directory of the transaction log and the tablets.
     pub data_dir: PathBuf,
     /// Where the CDC service listens; its tablets have a common clock.
     pub source: SocketAddr,
-    /// The source tablets' names, which are also their streams'.
+    /// The names of the source tablets, which are also the names of their streams.
     pub source_tablets: Vec<String>,
     /// How many replica tablets to embed.
     pub replica_tablets: u16,
@@ -83,35 +79,34 @@ pub struct Plan {
     pub gate: bool,
 }
 
-/// Why the demo could not run to its end.
+/// Why the demo could not finish.
 #[derive(Debug, thiserror::Error)]
 pub enum DemoError {
     #[error(transparent)]
-    Folder(#[from] FolderError),
-    /// A listener, the terminal or the output.
+    Directory(#[from] DemoDirError),
+    /// An I/O error on a listener, the terminal or the output.
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error(transparent)]
-    Latency(#[from] progress::NoHistogram),
+    Latency(#[from] progress::HistogramError),
     /// The source's CDC service failed.
     #[error("the source universe's service failed: {0}")]
     Source(tonic::transport::Error),
-    /// The source's CDC service ended by itself.
+    /// The source's CDC service exited unexpectedly.
     #[error("the source universe's service ended")]
     SourceEnded,
     /// The admin service failed.
     #[error("the admin service failed: {0}")]
     Admin(io::Error),
-    /// Somebody did not want to wait for the comparison.
+    /// The user interrupted the demo before the final comparison.
     #[error("interrupted before the replica was compared with its source")]
     Interrupted,
-    /// The replica did not come up, or ended.
+    /// The replica failed to start, or exited.
     #[error("the replica failed: {0}")]
     Replica(String),
 }
 
-/// Runs the demo; `start` brings up the replica. Prints the report and answers the exit code: 0 when every promise was
-/// kept, or when the gate was off.
+/// Runs the demo, using `start` to start the replica. Prints the report and returns the exit code: 0 if every guarantee held, or if the gate was disabled.
 pub async fn run<R: Replica + 'static>(args: DemoArgs, start: impl AsyncFnOnce(Plan) -> Result<R, String>) -> ExitCode {
     let printed = match demo(&args, start).await {
         Ok(report) => {
@@ -120,7 +115,7 @@ pub async fn run<R: Replica + 'static>(args: DemoArgs, start: impl AsyncFnOnce(P
                 Format::Json => serde_json::to_string(&report).map_err(io::Error::from),
             };
             let printed = line.and_then(|line| writeln!(io::stdout(), "{line}"));
-            printed.map(|()| args.without_gate || report.is_whole()).map_err(DemoError::from)
+            printed.map(|()| args.without_gate || report.is_correct()).map_err(DemoError::from)
         }
         Err(error) => Err(error),
     };
@@ -138,39 +133,38 @@ async fn demo<R: Replica>(
     args: &DemoArgs,
     start: impl AsyncFnOnce(Plan) -> Result<R, String>,
 ) -> Result<DemoReport, DemoError> {
-    let folder = DemoFolder::open(args.dir.as_deref())?;
-    let universe = Arc::new(Universe::new(args.source_tablets, ACCOUNTS, SEED));
+    let dir = DemoDir::open(args.dir.as_deref())?;
+    let source = Arc::new(DemoSource::new(args.source_tablets, ACCOUNTS, SEED));
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
     let plan = Plan {
-        data_dir: folder.path().to_owned(),
+        data_dir: dir.path().to_owned(),
         source: listener.local_addr()?,
-        source_tablets: universe.names().to_vec(),
+        source_tablets: source.names().to_vec(),
         replica_tablets: args.replica_tablets,
         gate: !args.without_gate,
     };
     let server = crate::proto::transport::server()
-        .add_service(cdc_service(Arc::clone(&universe) as _))
+        .add_service(cdc_service(Arc::clone(&source) as _))
         .serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true)));
     let report = async {
         let replica = start(plan).await.map_err(DemoError::Replica)?;
         let (admin, serve) = serve_admin(replica.inspect()).await?;
         let (psql, console) = serve_console(replica.inspect()).await?;
         let report = tokio::select! {
-            report = watch_replica(args, &universe, &replica, admin, psql) => report,
+            report = watch_replica(args, &source, &replica, admin, psql) => report,
             never = console => match never {},
-            ended = serve => Err(DemoError::Admin(ended)),
+            error = serve => Err(DemoError::Admin(error)),
         };
         replica.stop().await;
         report
     };
     tokio::select! {
-        ended = server => Err(ended.map_or_else(DemoError::Source, |()| DemoError::SourceEnded)),
+        result = server => Err(result.map_or_else(DemoError::Source, |()| DemoError::SourceEnded)),
         report = report => report,
     }
 }
 
-/// Serves `status`, `explain` and `scan` where the command line looks for them, or at any free port if that is taken.
-/// The second part is to be run; it ends only by a failure.
+/// Serves `status`, `explain` and `scan` on the CLI's default port, or on any free port if that is taken. Returns the address and the server future, which the caller must poll and which completes only on failure.
 async fn serve_admin(
     inspect: Option<Arc<dyn Inspect>>,
 ) -> Result<(Option<String>, impl Future<Output = io::Error>), DemoError> {
@@ -191,7 +185,7 @@ async fn serve_admin(
     Ok((address.map(|address| format!("http://{address}")), serve))
 }
 
-/// The same for the console, with the command that connects to it.
+/// Likewise for the console. Returns the command that connects to it, and the server future.
 #[cfg(feature = "sql")]
 async fn serve_console(
     inspect: Option<Arc<dyn Inspect>>,
@@ -206,13 +200,13 @@ async fn serve_console(
     }))
 }
 
-/// Without queries there is nothing to show at a console.
+/// Without the `sql` feature the console cannot run queries, so it is not served.
 #[cfg(not(feature = "sql"))]
 async fn serve_console(_: Option<Arc<dyn Inspect>>) -> io::Result<(Option<String>, impl Future<Output = Infallible>)> {
     Ok((None, std::future::pending()))
 }
 
-/// On this port of loopback, or on any free one if that is taken.
+/// Listens on this loopback port, or on any free one if it is taken.
 async fn listen(port: u16) -> io::Result<TcpListener> {
     match TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await {
         Ok(listener) => Ok(listener),
@@ -222,14 +216,14 @@ async fn listen(port: u16) -> io::Result<TcpListener> {
 
 fn running(inspect: Arc<dyn Inspect>) -> Health {
     let health = Health::default();
-    health.running(Some(inspect));
+    health.set_running(Some(inspect));
     health
 }
 
-/// Lets the users work, the auditor audit and people watch; then compares.
+/// Runs the workload, the auditor and the display, then compares the replica with the source.
 async fn watch_replica(
     args: &DemoArgs,
-    universe: &Universe,
+    source: &DemoSource,
     replica: &dyn Replica,
     admin: Option<String>,
     psql: Option<String>,
@@ -237,7 +231,7 @@ async fn watch_replica(
     let bank = Mutex::new(Bank::new(ACCOUNTS));
     let progress = DemoProgress::new()?;
     let (stop, stopped) = watch::channel(false);
-    let (notice, noticed) = watch::channel(Some("coming up"));
+    let (notice, notices) = watch::channel(Some("coming up"));
     let view = DemoView {
         source_tablets: args.source_tablets.into(),
         replica_tablets: args.replica_tablets.into(),
@@ -246,13 +240,13 @@ async fn watch_replica(
         psql,
         ..DemoView::default()
     };
-    let seconds = args.seconds.or((!show::is_interactive(args.format)).then_some(SECONDS));
+    let seconds = args.seconds.or((!output::is_interactive(args.format)).then_some(SECONDS));
     let mut signal = signal(SignalKind::terminate())?;
-    let mut show = Show::new(args.format);
+    let mut display = ProgressOutput::new(args.format);
 
     let interrupted = async {
         let clock = async {
-            progress.begun().await;
+            progress.wait_for_start().await;
             notice.send_replace(None);
             match seconds {
                 Some(seconds) => tokio::time::sleep(Duration::from_secs(seconds)).await,
@@ -265,7 +259,7 @@ async fn watch_replica(
             _ = tokio::signal::ctrl_c() => {}
         }
         stop.send_replace(true);
-        // Asked again, it does not wait for the replica.
+        // A second signal aborts without waiting for the replica.
         tokio::select! {
             _ = signal.recv() => {}
             _ = tokio::signal::ctrl_c() => {}
@@ -273,12 +267,12 @@ async fn watch_replica(
     };
     let work = async {
         let workload = Workload::new(args.source_tablets, ACCOUNTS, SEED);
-        users::offer(workload, universe, &bank, &progress, stopped).await;
+        users::run_workload(workload, source, &bank, &progress, stopped).await;
         notice.send_replace(Some("the users are gone; comparing every version"));
         let last = bank.lock().committed();
-        match timeout(CATCH_UP, replica.safe_above(last.previous())).await {
+        match timeout(CATCH_UP_TIMEOUT, replica.safe_above(last.previous())).await {
             Ok(safe) => progress.visible(safe.unwrap_or_default()),
-            Err(_) => tracing::warn!(seconds = CATCH_UP.as_secs(), "the replica does not show the last transaction"),
+            Err(_) => tracing::warn!(seconds = CATCH_UP_TIMEOUT.as_secs(), "the replica does not show the last transaction"),
         }
         progress.end();
     };
@@ -289,27 +283,27 @@ async fn watch_replica(
         () = audit => {}
         () = follow(replica, &progress) => {}
         failure = replica.failed() => return Err(DemoError::Replica(failure)),
-        ended = show.run(view, &progress, replica, noticed, &stop) => return ended.map_or_else(
+        result = display.run(view, &progress, replica, notices, &stop) => return result.map_or_else(
             |error| Err(error.into()),
             |()| Err(DemoError::Interrupted),
         ),
     }
-    let nothing = ReadPoint { position: LogPosition(0), time: HybridTime::MIN };
-    let at = replica.safe().or_else(|| replica.latest()).unwrap_or(nothing);
+    let origin = ReadPoint { position: LogPosition(0), time: HybridTime::MIN };
+    let at = replica.safe().or_else(|| replica.latest()).unwrap_or(origin);
     let compared = auditor::compare(replica, replica.table(change::TABLE), at, &bank).await;
-    drop(show);
+    drop(display);
     let (difference, equal): (HistoryDifference, bool) =
         compared.map_err(|error| DemoError::Replica(error.to_string()))?;
-    Ok(DemoReport::new(&progress.numbers(false), difference, equal))
+    Ok(DemoReport::new(&progress.stats(false), difference, equal))
 }
 
-/// Tells progress what becomes visible, for ever.
+/// Reports each new safe time to `progress`. Never returns.
 async fn follow(replica: &dyn Replica, progress: &DemoProgress) {
     let mut safe = HybridTime::MIN;
     while let Some(now) = replica.safe_above(safe).await {
         safe = now;
         progress.visible(safe);
     }
-    // The replica has ended; `failed` says why.
+    // The replica has exited; `failed` reports why.
     std::future::pending().await
 }

@@ -1,13 +1,12 @@
-//! Two replicas in a few lines, to show that the auditor sees what it must: one applies whole transactions, one applies
-//! what it has as soon as it knows the commit time.
+//! Two minimal replicas that test whether the auditor detects torn reads. One applies transactions atomically; the other applies whatever it has as soon as it knows the commit time.
 
 use super::auditor;
 use super::bank::Bank;
 use super::change::TABLE;
 use super::history::HistoryDifference;
-use super::progress::{DemoProgress, Numbers};
+use super::progress::{DemoProgress, DemoStats};
 use super::replica::Replica;
-use super::universe::Universe;
+use super::source::DemoSource;
 use super::users;
 use super::workload::Workload;
 use crate::admin::Inspect;
@@ -29,19 +28,19 @@ const TABLETS: usize = 3;
 
 #[derive(Default)]
 struct NaiveTransaction {
-    /// By stream, in order.
+    /// The writes in arrival order, each with its stream.
     writes: Vec<(String, Bytes, Bytes)>,
-    /// How many of them were made versions.
-    shown: usize,
+    /// How many of the writes have been turned into versions.
+    applied: usize,
     applying: HashSet<String>,
     commit: Option<(HybridTime, Vec<String>)>,
 }
 
-/// When, decided where, and the balance.
+/// The commit time, the log position of the decision, and the balance.
 type Version = (HybridTime, LogPosition, Bytes);
 
 #[derive(Default)]
-struct Held {
+struct NaiveState {
     open: HashMap<Bytes, NaiveTransaction>,
     /// By tablet and key.
     versions: [BTreeMap<Bytes, Vec<Version>>; TABLETS],
@@ -51,25 +50,25 @@ struct Held {
 
 struct Naive {
     gate: bool,
-    held: Mutex<Held>,
+    state: Mutex<NaiveState>,
     safe_time: watch::Sender<HybridTime>,
 }
 
 impl Naive {
-    fn take(&self, stream: &str, record: CdcRecord) {
-        let mut held = self.held.lock();
+    fn apply(&self, stream: &str, record: CdcRecord) {
+        let mut state = self.state.lock();
         let id = match record.record.unwrap() {
             Record::Created(r) => r.transaction,
             Record::Write(r) => {
                 let Some(Operation::Put(row)) = r.operation else { panic!("the bank only writes rows") };
                 let id = r.transaction.unwrap();
-                let transaction = held.open.entry(id.id.clone()).or_default();
+                let transaction = state.open.entry(id.id.clone()).or_default();
                 assert!(!transaction.applying.contains(stream), "a write after its Applying record");
                 transaction.writes.push((stream.into(), r.key[0].clone(), row.values[1].clone()));
                 return;
             }
             Record::Applying(r) => {
-                let transaction = held.open.entry(r.transaction.clone().unwrap().id).or_default();
+                let transaction = state.open.entry(r.transaction.clone().unwrap().id).or_default();
                 let written = transaction.writes.iter().filter(|write| write.0 == stream).count() as u64;
                 assert_eq!(r.records, Some(written));
                 assert!(transaction.applying.insert(stream.into()));
@@ -78,44 +77,44 @@ impl Naive {
             Record::Commit(r) => {
                 let involved = r.involved.iter().map(|tablet| tablet.tablet.clone()).collect();
                 let time = HybridTime::from_u64(r.commit_hybrid_time);
-                assert!(held.safe.get(stream).is_none_or(|&safe| time > safe), "a commit below SafeTime");
-                held.open.entry(r.transaction.clone().unwrap().id).or_default().commit = Some((time, involved));
+                assert!(state.safe.get(stream).is_none_or(|&safe| time > safe), "a commit below SafeTime");
+                state.open.entry(r.transaction.clone().unwrap().id).or_default().commit = Some((time, involved));
                 r.transaction
             }
             Record::Aborted(r) => {
-                held.open.remove(&r.transaction.unwrap().id);
+                state.open.remove(&r.transaction.unwrap().id);
                 return;
             }
             Record::SafeTime(r) => {
-                held.safe.insert(stream.into(), HybridTime::from_u64(r.hybrid_time));
+                state.safe.insert(stream.into(), HybridTime::from_u64(r.hybrid_time));
                 return;
             }
             _ => return,
         };
-        self.decide(&mut held, &id.unwrap().id);
+        self.decide(&mut state, &id.unwrap().id);
     }
 
-    fn decide(&self, held: &mut Held, id: &Bytes) {
-        let Some(transaction) = held.open.get_mut(id) else { return };
+    fn decide(&self, state: &mut NaiveState, id: &Bytes) {
+        let Some(transaction) = state.open.get_mut(id) else { return };
         let Some((time, involved)) = transaction.commit.clone() else { return };
-        let whole = involved.iter().all(|tablet| transaction.applying.contains(tablet));
-        if self.gate && !whole {
+        let is_complete = involved.iter().all(|tablet| transaction.applying.contains(tablet));
+        if self.gate && !is_complete {
             return;
         }
-        held.position = held.position.next();
-        let shown = std::mem::replace(&mut transaction.shown, transaction.writes.len());
-        for (_, key, balance) in transaction.writes[shown..].iter().cloned() {
+        state.position = state.position.next();
+        let applied = std::mem::replace(&mut transaction.applied, transaction.writes.len());
+        for (_, key, balance) in transaction.writes[applied..].iter().cloned() {
             let tablet = key.last().map_or(0, |&digit| digit as usize) % TABLETS;
-            let versions = held.versions[tablet].entry(key).or_default();
+            let versions = state.versions[tablet].entry(key).or_default();
             versions.retain(|version| version.0 != time);
-            versions.push((time, held.position, balance));
+            versions.push((time, state.position, balance));
         }
-        if whole {
-            held.open.remove(id);
+        if is_complete {
+            state.open.remove(id);
         }
     }
 
-    async fn follow(&self, universe: &Universe, streams: usize, stream: &str) {
+    async fn follow(&self, source: &DemoSource, streams: usize, stream: &str) {
         let mut after = OpId::ZERO;
         loop {
             let request = ReadChanges {
@@ -128,15 +127,15 @@ impl Naive {
                 need_schemas: false,
                 ..ReadChanges::default()
             };
-            let page = universe.read(request).await.unwrap();
+            let page = source.read(request).await.unwrap();
             after = page.upto;
             for record in page.records {
-                self.take(stream, record);
+                self.apply(stream, record);
             }
-            let held = self.held.lock();
-            if held.safe.len() == streams {
-                let safe = held.safe.values().copied().min().unwrap_or_default();
-                self.safe_time.send_if_modified(|held| std::mem::replace(held, safe) != safe);
+            let state = self.state.lock();
+            if state.safe.len() == streams {
+                let safe = state.safe.values().copied().min().unwrap_or_default();
+                self.safe_time.send_if_modified(|current| std::mem::replace(current, safe) != safe);
             }
         }
     }
@@ -153,7 +152,7 @@ impl Replica for Naive {
     }
 
     fn latest(&self) -> Option<ReadPoint> {
-        Some(ReadPoint { position: self.held.lock().position, time: HybridTime::MAX })
+        Some(ReadPoint { position: self.state.lock().position, time: HybridTime::MAX })
     }
 
     fn safe(&self) -> Option<ReadPoint> {
@@ -167,14 +166,14 @@ impl Replica for Naive {
 
     async fn read(&self, tablet: usize, request: ReadRequest) -> Result<ReadPage, TabletError> {
         tokio::task::yield_now().await;
-        let held = self.held.lock();
+        let state = self.state.lock();
         let mut rows = Vec::new();
-        for (key, versions) in &held.versions[tablet] {
-            let mut seen: Vec<_> =
+        for (key, versions) in &state.versions[tablet] {
+            let mut visible: Vec<_> =
                 versions.iter().filter(|v| v.0 <= request.at.time && v.1 <= request.at.position).collect();
-            seen.sort_by_key(|version| std::cmp::Reverse(version.0));
-            let most = if request.history { usize::MAX } else { 1 };
-            rows.extend(seen.into_iter().take(most).map(|(time, position, balance)| VersionedRow {
+            visible.sort_by_key(|version| std::cmp::Reverse(version.0));
+            let limit = if request.history { usize::MAX } else { 1 };
+            rows.extend(visible.into_iter().take(limit).map(|(time, position, balance)| VersionedRow {
                 key: Key::from_columns([&key[..]]),
                 row: Some(Row { schema_version: 1, cells: vec![Cell::Text(key.clone()), Cell::Text(balance.clone())] }),
                 time: *time,
@@ -204,21 +203,21 @@ impl Replica for Naive {
     async fn stop(self) {}
 }
 
-/// Runs the bank against a naive replica until enough was seen, and compares the histories at the end.
-async fn run(gate: bool) -> (Numbers, HistoryDifference, bool) {
-    let universe = Universe::new(4, 200, 7);
+/// Runs the workload against a naive replica until enough has been observed, then compares the histories.
+async fn run(gate: bool) -> (DemoStats, HistoryDifference, bool) {
+    let source = DemoSource::new(4, 200, 7);
     let bank = Mutex::new(Bank::new(200));
     let progress = DemoProgress::new().unwrap();
-    let naive = Naive { gate, held: Mutex::default(), safe_time: watch::Sender::default() };
+    let naive = Naive { gate, state: Mutex::default(), safe_time: watch::Sender::default() };
     let (stop, stopped) = watch::channel(false);
-    let names = universe.names().to_vec();
-    let follow = futures::future::join_all(names.iter().map(|name| naive.follow(&universe, 4, name)));
+    let names = source.names().to_vec();
+    let follow = futures::future::join_all(names.iter().map(|name| naive.follow(&source, 4, name)));
     let main = async {
-        let offer = users::offer(Workload::new(4, 200, 7), &universe, &bank, &progress, stopped);
+        let offer = users::run_workload(Workload::new(4, 200, 7), &source, &bank, &progress, stopped);
         let enough = async {
             loop {
-                let numbers = progress.numbers(false);
-                if numbers.visible > 3_000 && numbers.snapshots > 30 && (gate || numbers.torn > 0) {
+                let stats = progress.stats(false);
+                if stats.visible > 3_000 && stats.snapshots > 30 && (gate || stats.torn > 0) {
                     stop.send_replace(true);
                     return;
                 }
@@ -237,44 +236,44 @@ async fn run(gate: bool) -> (Numbers, HistoryDifference, bool) {
     }
     let at = naive.safe().unwrap();
     let (difference, equal) = auditor::compare(&naive, naive.table(TABLE), at, &bank).await.unwrap();
-    (progress.numbers(false), difference, equal)
+    (progress.stats(false), difference, equal)
 }
 
 #[tokio::test]
-async fn a_replica_that_applies_whole_transactions_is_never_torn() {
-    let (numbers, difference, equal) = run(true).await;
-    assert_eq!((numbers.torn, numbers.last_torn), (0, None));
+async fn a_replica_that_applies_transactions_atomically_is_never_torn() {
+    let (stats, difference, equal) = run(true).await;
+    assert_eq!((stats.torn, stats.last_torn), (0, None));
     assert!(difference.is_none() && equal, "{difference:?}");
 }
 
 #[tokio::test]
 async fn a_replica_that_applies_what_it_has_is_caught() {
-    let (numbers, difference, equal) = run(false).await;
-    assert!(numbers.torn > 0);
-    // It gets there in the end: only readers in between saw parts.
+    let (stats, difference, equal) = run(false).await;
+    assert!(stats.torn > 0);
+    // The replica converges in the end; only intermediate reads were torn.
     assert!(difference.is_none() && equal, "{difference:?}");
 }
 
 #[tokio::test]
 async fn a_lost_and_a_repeated_version_are_found() {
-    let universe = Arc::new(Universe::new(1, 3, 1));
+    let source = Arc::new(DemoSource::new(1, 3, 1));
     let mut bank = Bank::new(3);
     for (time, account) in [(10, 0), (10, 1), (10, 2), (20, 2)] {
         if bank.lock(account).is_some() {
             bank.commit(HybridTime::from_u64(time + u64::from(account)), [(account, 5)]);
         }
     }
-    let naive = Naive { gate: true, held: Mutex::default(), safe_time: watch::Sender::new(HybridTime::MAX) };
+    let naive = Naive { gate: true, state: Mutex::default(), safe_time: watch::Sender::new(HybridTime::MAX) };
     {
-        let mut held = naive.held.lock();
+        let mut state = naive.state.lock();
         for (time, key) in [(10, "0"), (12, "2"), (22, "2"), (22, "2"), (30, "9")] {
             let version = (HybridTime::from_u64(time), LogPosition(0), Bytes::from("5"));
-            held.versions[0].entry(Bytes::from(key)).or_default().push(version);
+            state.versions[0].entry(Bytes::from(key)).or_default().push(version);
         }
     }
     let bank = Mutex::new(bank);
     let (difference, equal) = auditor::compare(&naive, Some(TableId(1)), naive.safe().unwrap(), &bank).await.unwrap();
     assert_eq!(difference, HistoryDifference { lost: 1, duplicated: 2, differing: 0 });
     assert!(!equal);
-    drop(universe);
+    drop(source);
 }

@@ -4,7 +4,7 @@ use super::Plan;
 use super::replica::Replica;
 use crate::admin::Inspect;
 use crate::admin::explain::Explanation;
-use crate::admin::inspected::Inspected;
+use crate::admin::inspected::InspectedApplier;
 use crate::admin::status::Status;
 use crate::applier::{
     Applier, Components, CopyOptions, ExitReason, Inspector, Leadership, NamedTablet, Reader, Tablets,
@@ -23,25 +23,25 @@ use std::time::Duration;
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
 
-/// Bytes of records on their way, over all streams.
+/// The memory limit for records in flight, across all streams.
 const MEMORY_BUDGET: usize = 128 << 20;
 
-/// How long the tablets' storage may take to come to rest: its folder is removed then, and on a busy machine it may be merging.
-const WORKERS_END: Duration = Duration::from_secs(10);
+/// How long to wait for the tablets' storage to shut down before its directory is removed. On a busy machine it may still be compacting.
+const WORKER_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A running applier over embedded tablets.
 pub struct Pipeline {
     applier: Mutex<Applier>,
     reader: Reader,
     inspector: Inspector,
-    inspected: Arc<Inspected>,
-    /// Closed once every worker of the tablets' storage has ended.
+    inspected: Arc<InspectedApplier>,
+    /// Closed once every worker of the tablets' storage has exited.
     workers: mpsc::Receiver<()>,
 }
 
 impl Plan {
     /// # Errors
-    /// The source's address is none.
+    /// Fails if the source's address is invalid.
     pub fn sources(&self) -> Result<Vec<CdcSource>, String> {
         let url = format!("http://{}", self.source);
         CdcSource::all(self.source_tablets.iter().map(|name| CdcTablet::at(&url, name)).collect())
@@ -50,18 +50,18 @@ impl Plan {
 }
 
 impl Pipeline {
-    /// Starts the applier that the plan asks for. `spawn` runs a tablet store's worker on a thread of its own.
+    /// Starts an applier according to the plan. `spawn` runs a tablet store's worker on a dedicated thread.
     ///
     /// # Errors
-    /// What failed, for people.
+    /// Returns a human-readable description of the failure.
     pub async fn start(plan: Plan, spawn: impl Fn(Worker) -> io::Result<()>) -> Result<Self, String> {
         let names: Vec<_> = (1..=plan.replica_tablets).map(|number| format!("replica-{number}")).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
-        // Every version is compared at the end, so none is collected.
+        // Every version is compared at the end, so garbage collection is disabled.
         let options = TabletOptions { keep_age: None, ..TabletOptions::default() };
         let opened = embedded::open(&plan.data_dir.join("tablets"), &names, options);
         let (engines, workers) = opened.map_err(|error| error.to_string())?;
-        let (running, ended) = mpsc::channel(1);
+        let (running, exited) = mpsc::channel(1);
         for worker in workers {
             let running = running.clone();
             spawn(worker.then(move || drop(running))).map_err(|error| format!("a tablet's thread: {error}"))?;
@@ -75,7 +75,7 @@ impl Pipeline {
         let sources = plan.sources()?.into_iter().map(|source| Arc::new(source) as _).collect();
 
         let components = Components {
-            leadership: Leadership::Here {
+            leadership: Leadership::Local {
                 log: Box::new(SledLog::new(plan.data_dir.join("log"))),
                 settings: Settings {
                     commit_order: CommitOrder::CommonClock,
@@ -94,8 +94,8 @@ impl Pipeline {
         let applier = Applier::start(components).await.map_err(|error| error.to_string())?;
         let inspector = applier.inspector();
         let reader = inspector.reader().ok_or("the applier does not lead")?;
-        let inspected = Arc::new(Inspected::new(inspector.clone(), false));
-        Ok(Self { applier: Mutex::new(applier), reader, inspector, inspected, workers: ended })
+        let inspected = Arc::new(InspectedApplier::new(inspector.clone(), false));
+        Ok(Self { applier: Mutex::new(applier), reader, inspector, inspected, workers: exited })
     }
 
     #[must_use]
@@ -123,10 +123,10 @@ impl Replica for Pipeline {
     }
 
     async fn safe_above(&self, time: HybridTime) -> Option<HybridTime> {
-        let mut shown = self.reader.shown();
+        let mut updates = self.reader.read_state();
         let above = |safe: Option<ReadPoint>| safe.map(|safe| safe.time).filter(|&safe| safe > time);
-        let shown = shown.wait_for(|shown| above(shown.safe).is_some()).await.ok()?;
-        above(shown.safe)
+        let visible = updates.wait_for(|shown| above(shown.safe).is_some()).await.ok()?;
+        above(visible.safe)
     }
 
     async fn read(&self, tablet: usize, request: ReadRequest) -> Result<ReadPage, TabletError> {
@@ -155,11 +155,10 @@ impl Replica for Pipeline {
             ExitReason::Drained => {}
             ended => tracing::warn!(%ended, "the applier did not drain"),
         }
-        // The storage is at rest only when its workers have ended, and they do once nobody can call them. A call that is
-        // still being answered somewhere keeps them a little longer than it is worth to wait.
+        // The storage is closed only when its workers have exited, which they do once the last handle is dropped. A call still in progress can keep them alive for longer than is worth waiting.
         drop((self.reader, self.inspector, self.inspected));
         let mut workers = self.workers;
-        if timeout(WORKERS_END, workers.recv()).await.is_err() {
+        if timeout(WORKER_EXIT_TIMEOUT, workers.recv()).await.is_err() {
             tracing::debug!("the tablets' storage is still in use");
         }
     }

@@ -1,4 +1,4 @@
-//! What happened so far: the numbers that the screen, the plain lines and the report show.
+//! The demo's running statistics, which the screen, the plain lines and the report display.
 
 use crate::record::HybridTime;
 use hdrhistogram::Histogram;
@@ -9,53 +9,53 @@ use tokio::sync::Notify;
 
 use super::workload::Committed;
 
-/// Transactions that are committed and not yet visible, at least and at most: the source's users wait above the window.
+/// The bounds of the window: the limit on committed transactions that are not visible yet. The workload pauses while the window is full.
 const WINDOW: std::ops::RangeInclusive<usize> = 64..=1_500;
-/// The window shrinks when a transaction took longer than this to become visible, and grows while none did.
+/// The window shrinks when a transaction takes longer than this to become visible, and may grow otherwise.
 const WINDOW_LATENCY: Duration = Duration::from_millis(60);
-/// How often the window is looked at.
+/// How often the window is adjusted.
 const WINDOW_PERIOD: Duration = Duration::from_millis(50);
-/// The longest latency that is told apart, in microseconds.
+/// The largest latency that the histogram distinguishes, in microseconds.
 const LATENCY_MAX_US: u64 = 600_000_000;
 
-/// The numbers, shared by everything in the demo.
+/// The statistics shared by all parts of the demo.
 pub struct DemoProgress {
     state: Mutex<DemoCounts>,
-    /// Told when transactions become visible.
-    room: Notify,
-    /// Told when the users begin.
-    begun: Notify,
+    /// Notified when transactions become visible.
+    capacity_freed: Notify,
+    /// Notified when the workload starts.
+    started: Notify,
 }
 
 struct DemoCounts {
-    started: Instant,
-    ended: Option<Instant>,
+    started_at: Instant,
+    finished_at: Option<Instant>,
     committed: u64,
     visible: u64,
     visible_rows: u64,
     in_flight: VecDeque<(Committed, Instant)>,
     window: InFlightLimit,
-    /// Commit to visible in microseconds, of the whole run.
+    /// Commit-to-visible latency in microseconds, over the entire run.
     latency: Histogram<u64>,
-    /// The same since the last look.
+    /// The same since the last display update.
     recent: Histogram<u64>,
     snapshots: u64,
     torn: u64,
     last_torn: Option<String>,
-    refused: u64,
+    failed_reads: u64,
 }
 
-/// How many transactions may be on their way.
+/// The adaptive limit on transactions in flight.
 struct InFlightLimit {
     size: usize,
     since: Instant,
     worst: Duration,
-    /// Whether anybody waited for room.
+    /// Whether the workload had to wait for capacity in this period.
     full: bool,
 }
 
 impl InFlightLimit {
-    fn saw(&mut self, worst: Duration, now: Instant) {
+    fn observe(&mut self, worst: Duration, now: Instant) {
         self.worst = self.worst.max(worst);
         if now.duration_since(self.since) < WINDOW_PERIOD {
             return;
@@ -70,41 +70,41 @@ impl InFlightLimit {
     }
 }
 
-/// The numbers at one moment.
+/// A snapshot of the statistics.
 #[derive(Clone, PartialEq, Debug, Default)]
-pub struct Numbers {
-    /// How long the source's users have been at work.
+pub struct DemoStats {
+    /// How long the workload has been running.
     pub elapsed: Duration,
     /// Transactions that the source committed.
     pub committed: u64,
-    /// Those of them that are visible at `safe`.
+    /// Committed transactions that are visible at `safe`.
     pub visible: u64,
     pub visible_rows: u64,
-    /// Committed and not yet visible.
+    /// Transactions that are committed but not visible yet.
     pub in_flight: usize,
-    /// How many of those there may be.
+    /// The current limit on `in_flight`.
     pub window: usize,
-    /// Commit to visible, of the whole run.
+    /// Commit-to-visible latency over the entire run.
     pub latency: LatencyPercentiles,
-    /// Commit to visible since the last look.
+    /// Commit-to-visible latency since the last display update.
     pub recent: LatencyPercentiles,
     /// Snapshots that the auditor read.
     pub snapshots: u64,
-    /// Those of them that were no state that the source ever had.
+    /// Snapshots that matched no state that the source ever had.
     pub torn: u64,
-    /// What was wrong with the last one.
+    /// What was wrong with the last torn snapshot.
     pub last_torn: Option<String>,
-    /// Reads that the replica refused or failed; they are no snapshots.
-    pub refused: u64,
+    /// Reads that the replica rejected or failed. They do not count as snapshots.
+    pub failed_reads: u64,
 }
 
-/// Percentiles in milliseconds; 0 where nothing was seen.
+/// Latency percentiles in milliseconds; 0 if there are no samples.
 #[derive(Clone, Copy, PartialEq, Debug, Default, serde::Serialize)]
 pub struct LatencyPercentiles {
     pub p50: f64,
-    /// 99 of 100 are faster.
+    /// The 99th percentile.
     pub p99: f64,
-    /// 999 of 1,000 are faster.
+    /// The 99.9th percentile.
     pub p999: f64,
 }
 
@@ -115,23 +115,23 @@ impl LatencyPercentiles {
     }
 }
 
-/// A histogram could not be made.
+/// A histogram could not be created.
 #[derive(Debug, thiserror::Error)]
 #[error("no histogram of latencies: {0}")]
-pub struct NoHistogram(#[from] hdrhistogram::CreationError);
+pub struct HistogramError(#[from] hdrhistogram::CreationError);
 
 impl DemoProgress {
-    /// Nothing happened yet.
+    /// Creates empty statistics.
     ///
     /// # Errors
-    /// Only if the bounds of the histogram are wrong.
-    pub fn new() -> Result<Self, NoHistogram> {
+    /// Fails only if the histogram's bounds are invalid.
+    pub fn new() -> Result<Self, HistogramError> {
         let now = Instant::now();
         let histogram = Histogram::new_with_bounds(1, LATENCY_MAX_US, 3)?;
         let window = InFlightLimit { size: 512, since: now, worst: Duration::ZERO, full: false };
         let state = DemoCounts {
-            started: now,
-            ended: None,
+            started_at: now,
+            finished_at: None,
             committed: 0,
             visible: 0,
             visible_rows: 0,
@@ -142,33 +142,33 @@ impl DemoProgress {
             snapshots: 0,
             torn: 0,
             last_torn: None,
-            refused: 0,
+            failed_reads: 0,
         };
-        Ok(Self { state: Mutex::new(state), room: Notify::new(), begun: Notify::new() })
+        Ok(Self { state: Mutex::new(state), capacity_freed: Notify::new(), started: Notify::new() })
     }
 
     fn state(&self) -> MutexGuard<'_, DemoCounts> {
-        // Numbers for people: after a panic elsewhere they are as good as before.
+        // The statistics are only informational, so they remain usable after a panic elsewhere.
         self.state.lock()
     }
 
-    /// The source's users begin: rates count from here.
+    /// Marks the start of the workload. Rates are measured from here.
     pub fn begin(&self) {
-        self.state().started = Instant::now();
-        self.begun.notify_one();
+        self.state().started_at = Instant::now();
+        self.started.notify_one();
     }
 
-    /// Waits until the users begin; for one that waits.
-    pub async fn begun(&self) {
-        self.begun.notified().await;
+    /// Waits until the workload starts. Supports only one waiter.
+    pub async fn wait_for_start(&self) {
+        self.started.notified().await;
     }
 
-    /// The last of their transactions is visible: rates count up to here.
+    /// Marks that the last transaction is visible. Rates are measured up to here.
     pub fn end(&self) {
-        self.state().ended.get_or_insert_with(Instant::now);
+        self.state().finished_at.get_or_insert_with(Instant::now);
     }
 
-    /// The source committed transactions just now; times rise.
+    /// Records transactions that the source has just committed, in commit time order.
     pub fn committed(&self, transactions: &[Committed]) {
         let now = Instant::now();
         let mut state = self.state();
@@ -176,7 +176,7 @@ impl DemoProgress {
         state.in_flight.extend(transactions.iter().map(|&transaction| (transaction, now)));
     }
 
-    /// Everything committed at or below this time is visible from now on.
+    /// Records that everything committed at or before `safe` is now visible.
     pub fn visible(&self, safe: HybridTime) {
         let now = Instant::now();
         let mut state = self.state();
@@ -192,26 +192,26 @@ impl DemoProgress {
             state.visible_rows += u64::from(transaction.rows);
         }
         if worst > Duration::ZERO {
-            state.window.saw(worst, now);
-            self.room.notify_one();
+            state.window.observe(worst, now);
+            self.capacity_freed.notify_one();
         }
     }
 
     /// How many more transactions may be committed now.
     #[must_use]
-    pub fn room(&self) -> usize {
+    pub fn capacity(&self) -> usize {
         let mut state = self.state();
-        let room = state.window.size.saturating_sub(state.in_flight.len());
-        state.window.full |= room == 0;
-        room
+        let capacity = state.window.size.saturating_sub(state.in_flight.len());
+        state.window.full |= capacity == 0;
+        capacity
     }
 
     /// Waits until transactions become visible.
-    pub async fn more_room(&self) {
-        self.room.notified().await;
+    pub async fn wait_for_capacity(&self) {
+        self.capacity_freed.notified().await;
     }
 
-    /// The auditor read a snapshot; with what was wrong with it.
+    /// Records a snapshot that the auditor read. `torn` is what was wrong with it, if anything.
     pub fn snapshot(&self, torn: Option<String>) {
         let mut state = self.state();
         state.snapshots += 1;
@@ -221,17 +221,17 @@ impl DemoProgress {
         }
     }
 
-    /// The replica did not answer a read.
-    pub fn refused(&self) {
-        self.state().refused += 1;
+    /// Records a read that the replica rejected or failed.
+    pub fn read_failed(&self) {
+        self.state().failed_reads += 1;
     }
 
-    /// The numbers now. With `look`, recent ones begin anew.
+    /// Returns the current statistics. With `reset_recent`, also clears the recent latencies.
     #[must_use]
-    pub fn numbers(&self, look: bool) -> Numbers {
+    pub fn stats(&self, reset_recent: bool) -> DemoStats {
         let mut state = self.state();
-        let numbers = Numbers {
-            elapsed: state.ended.unwrap_or_else(Instant::now).saturating_duration_since(state.started),
+        let stats = DemoStats {
+            elapsed: state.finished_at.unwrap_or_else(Instant::now).saturating_duration_since(state.started_at),
             committed: state.committed,
             visible: state.visible,
             visible_rows: state.visible_rows,
@@ -242,12 +242,12 @@ impl DemoProgress {
             snapshots: state.snapshots,
             torn: state.torn,
             last_torn: state.last_torn.clone(),
-            refused: state.refused,
+            failed_reads: state.failed_reads,
         };
-        if look {
+        if reset_recent {
             state.recent.reset();
         }
-        numbers
+        stats
     }
 }
 
@@ -264,23 +264,23 @@ mod tests {
         let progress = DemoProgress::new().unwrap();
         progress.committed(&committed(&[10, 20, 30]));
         progress.visible(HybridTime::from_u64(9));
-        assert_eq!(progress.numbers(false).visible, 0);
+        assert_eq!(progress.stats(false).visible, 0);
         progress.visible(HybridTime::from_u64(20));
-        let numbers = progress.numbers(true);
-        assert_eq!((numbers.committed, numbers.visible, numbers.visible_rows, numbers.in_flight), (3, 2, 8, 1));
+        let stats = progress.stats(true);
+        assert_eq!((stats.committed, stats.visible, stats.visible_rows, stats.in_flight), (3, 2, 8, 1));
     }
 
     #[test]
     fn the_window_shrinks_when_transactions_are_late_and_grows_when_users_wait() {
         let now = Instant::now();
         let mut window = InFlightLimit { size: 800, since: now, worst: Duration::ZERO, full: true };
-        window.saw(Duration::from_millis(10), now + WINDOW_PERIOD);
+        window.observe(Duration::from_millis(10), now + WINDOW_PERIOD);
         assert_eq!(window.size, 826);
-        window.saw(Duration::from_millis(100), now + WINDOW_PERIOD);
+        window.observe(Duration::from_millis(100), now + WINDOW_PERIOD);
         assert_eq!(window.size, 826, "not before the period is over");
-        window.saw(Duration::from_millis(1), now + WINDOW_PERIOD * 2);
+        window.observe(Duration::from_millis(1), now + WINDOW_PERIOD * 2);
         assert_eq!(window.size, 723);
-        window.saw(Duration::from_millis(1), now + WINDOW_PERIOD * 3);
+        window.observe(Duration::from_millis(1), now + WINDOW_PERIOD * 3);
         assert_eq!(window.size, 723, "nobody waited");
     }
 
@@ -290,7 +290,7 @@ mod tests {
         progress.snapshot(None);
         progress.snapshot(Some("sum 3".into()));
         progress.snapshot(None);
-        let numbers = progress.numbers(false);
-        assert_eq!((numbers.snapshots, numbers.torn, numbers.last_torn.as_deref()), (3, 1, Some("sum 3")));
+        let stats = progress.stats(false);
+        assert_eq!((stats.snapshots, stats.torn, stats.last_torn.as_deref()), (3, 1, Some("sum 3")));
     }
 }

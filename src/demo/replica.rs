@@ -1,4 +1,4 @@
-//! What the demo needs of the replica: read points, reads of its tablets, and why anything waits.
+//! The demo's interface to the replica: read points, tablet reads, and explanations of what is waiting.
 
 use crate::admin::Inspect;
 use crate::admin::explain::Explanation;
@@ -10,38 +10,34 @@ use std::sync::Arc;
 
 #[async_trait]
 pub trait Replica: Send + Sync {
-    /// How many replica tablets there are.
+    /// The number of replica tablets.
     fn tablets(&self) -> usize;
 
-    /// The log's number of a table; `None` until its name was heard.
+    /// A table's ID in the transaction log, or `None` until a stream has reported the table.
     fn table(&self, name: &str) -> Option<TableId>;
 
-    /// Every transaction that is decided; `None` before anything may be shown.
+    /// The read point that includes every decided transaction, or `None` before anything may be visible.
     fn latest(&self) -> Option<ReadPoint>;
 
-    /// The source as it was at safe time; `None` before the first safe point.
+    /// The read point at safe time, or `None` before the first safe point.
     fn safe(&self) -> Option<ReadPoint>;
 
-    /// Waits until safe time is above this one and says what it is: what was committed at or below it is visible to
-    /// whoever asks for `safe`. `None` once the replica has ended.
+    /// Waits until safe time is greater than `time`, and returns it. Everything committed at or before the result is visible at `safe`. Returns `None` once the replica has exited.
     async fn safe_above(&self, time: HybridTime) -> Option<HybridTime>;
 
     /// Reads a page from one replica tablet.
-    ///
-    /// # Errors
-    /// See [`TabletError`].
     async fn read(&self, tablet: usize, request: ReadRequest) -> Result<ReadPage, TabletError>;
 
-    /// What the pipeline is doing; `None` once it has ended.
+    /// The pipeline's status, or `None` once it has exited.
     async fn status(&self) -> Option<Status>;
 
-    /// The transaction that has waited to commit for longest.
+    /// The transaction that has been waiting to commit the longest.
     async fn oldest_waiting(&self) -> Option<Explanation>;
 
-    /// What `status`, `explain` and `scan` ask, if they can be served.
+    /// The backend for `status`, `explain` and `scan`, if they can be served.
     fn inspect(&self) -> Option<Arc<dyn Inspect>>;
 
-    /// Waits until the pipeline ends by itself, and says why.
+    /// Waits until the pipeline exits unexpectedly, and returns the reason.
     async fn failed(&self) -> String;
 
     async fn stop(self)

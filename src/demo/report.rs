@@ -1,56 +1,55 @@
-//! What the demo says at its end.
+//! The demo's final report.
 
 use super::history::HistoryDifference;
-use super::progress::{LatencyPercentiles, Numbers};
+use super::progress::{LatencyPercentiles, DemoStats};
 use crate::admin::screen::grouped;
 use serde::Serialize;
 use std::fmt;
 
-/// The last line of `demo --format json`. Field names are what scripts rely on.
+/// The last line of `demo --format json`. Scripts rely on the field names.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct DemoReport {
     /// Transactions that the source committed.
     pub transactions_committed: u64,
-    /// Those that became visible, a second.
+    /// Transactions that became visible, per second.
     pub transactions_per_second: f64,
-    /// Their rows, a second.
+    /// Rows that became visible, per second.
     pub rows_per_second: f64,
     /// Snapshots that the auditor read.
     pub snapshots_read: u64,
-    /// Those of them that were no state that the source ever had.
+    /// Snapshots that matched no state that the source ever had.
     pub torn_snapshots: u64,
     /// Versions that the source has and the replica lacks.
     pub lost_rows: u64,
-    /// Versions that the replica has and the source lacks, or holds more than once.
+    /// Versions that the replica has and the source lacks, or that the replica has more than once.
     pub duplicated_rows: u64,
-    /// From the source's commit until readers at `safe` see it.
+    /// The time from a commit at the source until it is visible at `safe`.
     pub commit_to_visible_ms: LatencyPercentiles,
-    /// Whether every row is the source's at the end.
+    /// Whether every row matches the source at the end.
     pub replica_equals_source: bool,
 }
 
 impl DemoReport {
-    /// The report of a run.
     #[must_use]
-    pub fn new(numbers: &Numbers, difference: HistoryDifference, equal: bool) -> Self {
-        let seconds = numbers.elapsed.as_secs_f64().max(f64::EPSILON);
+    pub fn new(stats: &DemoStats, difference: HistoryDifference, equal: bool) -> Self {
+        let seconds = stats.elapsed.as_secs_f64().max(f64::EPSILON);
         let rate = |count: u64| (count as f64 / seconds * 10.0).round() / 10.0;
         Self {
-            transactions_committed: numbers.committed,
-            transactions_per_second: rate(numbers.visible),
-            rows_per_second: rate(numbers.visible_rows),
-            snapshots_read: numbers.snapshots,
-            torn_snapshots: numbers.torn,
+            transactions_committed: stats.committed,
+            transactions_per_second: rate(stats.visible),
+            rows_per_second: rate(stats.visible_rows),
+            snapshots_read: stats.snapshots,
+            torn_snapshots: stats.torn,
             lost_rows: difference.lost,
             duplicated_rows: difference.duplicated,
-            commit_to_visible_ms: numbers.latency,
+            commit_to_visible_ms: stats.latency,
             replica_equals_source: equal && difference.differing == 0,
         }
     }
 
-    /// Whether the replica kept its promises.
+    /// Whether every guarantee held.
     #[must_use]
-    pub fn is_whole(&self) -> bool {
+    pub fn is_correct(&self) -> bool {
         self.torn_snapshots == 0 && self.lost_rows == 0 && self.duplicated_rows == 0 && self.replica_equals_source
     }
 }
@@ -78,16 +77,16 @@ mod tests {
     use std::time::Duration;
 
     fn report() -> DemoReport {
-        let numbers = Numbers {
+        let stats = DemoStats {
             elapsed: Duration::from_secs(2),
             committed: 20_001,
             visible: 20_000,
             visible_rows: 80_000,
             snapshots: 120,
             latency: LatencyPercentiles { p50: 21.5, p99: 60.25, p999: 80.0 },
-            ..Numbers::default()
+            ..DemoStats::default()
         };
-        DemoReport::new(&numbers, HistoryDifference::default(), true)
+        DemoReport::new(&stats, HistoryDifference::default(), true)
     }
 
     #[test]
@@ -99,16 +98,16 @@ mod tests {
     }
 
     #[test]
-    fn one_broken_promise_is_enough() {
-        assert!(report().is_whole());
-        assert!(!DemoReport { torn_snapshots: 1, ..report() }.is_whole());
-        assert!(!DemoReport { lost_rows: 1, ..report() }.is_whole());
-        assert!(!DemoReport { duplicated_rows: 1, ..report() }.is_whole());
-        assert!(!DemoReport { replica_equals_source: false, ..report() }.is_whole());
+    fn any_violation_fails_the_report() {
+        assert!(report().is_correct());
+        assert!(!DemoReport { torn_snapshots: 1, ..report() }.is_correct());
+        assert!(!DemoReport { lost_rows: 1, ..report() }.is_correct());
+        assert!(!DemoReport { duplicated_rows: 1, ..report() }.is_correct());
+        assert!(!DemoReport { replica_equals_source: false, ..report() }.is_correct());
     }
 
     #[test]
-    fn people_find_their_numbers() {
+    fn the_text_report_has_grouped_numbers() {
         let text = report().to_string();
         assert!(text.contains("transactions committed  20,001\n"), "{text}");
         assert!(text.contains("a second                10,000 transactions, 40,000 rows\n"), "{text}");

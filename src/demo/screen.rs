@@ -1,6 +1,6 @@
-//! The live screen, drawn from what is known and nothing else: no terminal, no clock.
+//! Renders the live screen purely from a view's data, without access to a terminal or a clock.
 
-use super::progress::{LatencyPercentiles, Numbers};
+use super::progress::{LatencyPercentiles, DemoStats};
 use crate::admin::explain::{Explanation, WaitsFor};
 use crate::admin::screen::{RateHistory, block, grouped, lag_bar, rate, seconds};
 use crate::admin::status::{Status, StreamCondition, TransactionCounts};
@@ -23,36 +23,36 @@ pub struct DemoView {
     pub replica_tablets: usize,
     /// Whether the gate is on.
     pub gate: bool,
-    pub numbers: Numbers,
-    /// Visible transactions, their rows and snapshots, a second, between the last two looks.
+    pub stats: DemoStats,
+    /// Visible transactions, visible rows and snapshots per second, between the last two updates.
     pub rates: [u64; 3],
-    /// Transactions a second at each look, newest last.
+    /// Transactions per second at each update, newest last.
     pub history: RateHistory,
-    /// What the pipeline does.
+    /// The pipeline's status.
     pub status: Option<Status>,
-    /// The transaction that has waited to commit for longest.
+    /// The transaction that has been waiting to commit the longest.
     pub oldest: Option<Explanation>,
-    /// Where `status`, `explain` and `scan` are answered.
+    /// The address that serves `status`, `explain` and `scan`.
     pub admin: Option<String>,
     /// The command that connects to the console.
     pub psql: Option<String>,
-    /// What the demo is doing besides, if anything: coming up, or comparing at its end.
+    /// A note about the demo's current phase, if any: starting, or comparing at the end.
     pub notice: Option<&'static str>,
 }
 
 impl DemoView {
-    /// Takes a new look.
-    pub fn look(&mut self, numbers: Numbers, status: Option<Status>, oldest: Option<Explanation>) {
-        let since = numbers.elapsed.saturating_sub(self.numbers.elapsed).as_secs_f64();
+    /// Updates the view with new statistics.
+    pub fn update(&mut self, stats: DemoStats, status: Option<Status>, oldest: Option<Explanation>) {
+        let since = stats.elapsed.saturating_sub(self.stats.elapsed).as_secs_f64();
         if since > 0.0 {
             self.rates = [
-                rate(numbers.visible, self.numbers.visible, since),
-                rate(numbers.visible_rows, self.numbers.visible_rows, since),
-                rate(numbers.snapshots, self.numbers.snapshots, since),
+                rate(stats.visible, self.stats.visible, since),
+                rate(stats.visible_rows, self.stats.visible_rows, since),
+                rate(stats.snapshots, self.stats.snapshots, since),
             ];
             self.history.push(self.rates[0]);
         }
-        self.numbers = numbers;
+        self.stats = stats;
         self.status = status;
         self.oldest = oldest;
     }
@@ -85,7 +85,7 @@ impl DemoView {
         let gate = if self.gate { "gate on".green() } else { "GATE OFF".red().bold() };
         let tablets =
             format!(" · {} source tablets → {} replica tablets · ", self.source_tablets, self.replica_tablets);
-        let seconds = self.numbers.elapsed.as_secs();
+        let seconds = self.stats.elapsed.as_secs();
         frame.render_widget(Line::from(vec![" untorn demo".bold(), tablets.into(), gate]), area);
         let clock = format!("{:02}:{:02} ", seconds / 60, seconds % 60);
         frame.render_widget(Line::from(clock).alignment(Alignment::Right), area);
@@ -93,7 +93,7 @@ impl DemoView {
 
     fn draw_transactions(&self, frame: &mut Frame<'_>, area: Rect) {
         let [transactions, rows, _] = self.rates;
-        let LatencyPercentiles { p50, p99, .. } = self.numbers.recent;
+        let LatencyPercentiles { p50, p99, .. } = self.stats.recent;
         let pair = |left: String, unit: &'static str, right: String, other: &'static str| {
             Line::from(vec![
                 format!(" {left:>9}").bold(),
@@ -104,8 +104,8 @@ impl DemoView {
         };
         let count = |count: u64| format!(" {:>9}", grouped(count)).bold();
         let lines = vec![
-            Line::from(vec![count(self.numbers.visible).cyan(), " committed and visible".dim()]),
-            Line::from(vec![count(self.numbers.in_flight as u64), " committed and on their way".dim()]),
+            Line::from(vec![count(self.stats.visible).cyan(), " committed and visible".dim()]),
+            Line::from(vec![count(self.stats.in_flight as u64), " committed and on their way".dim()]),
             pair(grouped(transactions), " /s", grouped(rows), " rows/s"),
             Line::default(),
             Line::from(" commit → visible".dim()),
@@ -115,26 +115,26 @@ impl DemoView {
     }
 
     fn draw_torn(&self, frame: &mut Frame<'_>, area: Rect) {
-        let color = if self.numbers.torn == 0 { Color::Green } else { Color::Red };
+        let color = if self.stats.torn == 0 { Color::Green } else { Color::Red };
         let mut lines = vec![Line::default()];
-        lines.extend(big(self.numbers.torn).map(|row| Line::from(row).style(Style::new().fg(color).bold())));
-        lines.push(match &self.numbers.last_torn {
-            Some(wrong) => Line::from(wrong.clone()).red(),
+        lines.extend(big_digits(self.stats.torn).map(|row| Line::from(row).style(Style::new().fg(color).bold())));
+        lines.push(match &self.stats.last_torn {
+            Some(violation) => Line::from(violation.clone()).red(),
             None => Line::default(),
         });
-        let read = format!("of {} snapshots read, {} /s", grouped(self.numbers.snapshots), self.rates[2]);
+        let read = format!("of {} snapshots read, {} /s", grouped(self.stats.snapshots), self.rates[2]);
         lines.push(Line::from(read).dim());
         let block = block("torn snapshots").border_style(Style::new().fg(color));
         frame.render_widget(Paragraph::new(lines).alignment(Alignment::Center).block(block), area);
     }
 
     fn draw_streams(&self, frame: &mut Frame<'_>, area: Rect) {
-        let room = usize::from(area.height.saturating_sub(2));
+        let max_lines = usize::from(area.height.saturating_sub(2));
         let mut lines = Vec::new();
-        for stream in self.status.iter().flat_map(|status| &status.streams).take(room) {
-            let holds = self.status.as_ref().and_then(|status| status.held_by.as_ref()) == Some(&stream.name);
-            let word = match stream.state {
-                StreamCondition::Running if holds => " ◂ safe".dim(),
+        for stream in self.status.iter().flat_map(|status| &status.streams).take(max_lines) {
+            let limits_safe_time = self.status.as_ref().and_then(|status| status.held_by.as_ref()) == Some(&stream.name);
+            let label = match stream.state {
+                StreamCondition::Running if limits_safe_time => " ◂ safe".dim(),
                 StreamCondition::Running => "".into(),
                 StreamCondition::Stopped => " stopped".red(),
                 StreamCondition::Waiting => " waiting".yellow(),
@@ -142,7 +142,7 @@ impl DemoView {
             };
             let lag = format!(" {:>6}", seconds(stream.lag_seconds));
             let name = format!(" {:<10.10} ", stream.name);
-            lines.push(Line::from(vec![name.into(), lag_bar(stream, BAR_SECONDS), lag.bold(), word]));
+            lines.push(Line::from(vec![name.into(), lag_bar(stream, BAR_SECONDS), lag.bold(), label]));
         }
         frame.render_widget(Paragraph::new(lines).block(block("streams, lag")), area);
     }
@@ -180,24 +180,24 @@ impl DemoView {
     }
 }
 
-/// The plain line, once a second where there is no terminal.
+/// The plain line that is printed once per second when there is no terminal.
 impl fmt::Display for DemoView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [transactions, rows, _] = self.rates.map(grouped);
-        let LatencyPercentiles { p50, p99, .. } = self.numbers.recent;
-        write!(f, "{:>4}s  {transactions} txn/s  {rows} rows/s", self.numbers.elapsed.as_secs())?;
+        let LatencyPercentiles { p50, p99, .. } = self.stats.recent;
+        write!(f, "{:>4}s  {transactions} txn/s  {rows} rows/s", self.stats.elapsed.as_secs())?;
         write!(f, "  commit→visible p50 {p50:.1} p99 {p99:.1} ms  {} wait", self.counts().waiting_to_commit)?;
         if let Some(Explanation { source_id, since_seconds, waits_for: Some(waits), .. }) = &self.oldest
             && let WaitsFor { tablet: Some(tablet), .. } = waits
         {
             write!(f, " ({source_id} for {tablet}, {})", seconds(*since_seconds))?;
         }
-        write!(f, "  snapshots {}  torn {}", grouped(self.numbers.snapshots), grouped(self.numbers.torn))
+        write!(f, "  snapshots {}  torn {}", grouped(self.stats.snapshots), grouped(self.stats.torn))
     }
 }
 
-/// A number three lines high.
-fn big(number: u64) -> [String; 3] {
+/// Renders a number in digits three lines high.
+fn big_digits(number: u64) -> [String; 3] {
     const DIGITS: [[&str; 3]; 10] = [
         ["█▀█", "█ █", "▀▀▀"],
         ["▀█ ", " █ ", "▀▀▀"],
@@ -244,7 +244,7 @@ mod tests {
             records_total: 0,
             copy: CopyStatus { state: CopyPhase::Done, ..CopyStatus::default() },
         });
-        let numbers = Numbers {
+        let stats = DemoStats {
             elapsed: Duration::from_secs(2),
             visible: 20_000,
             visible_rows: 76_000,
@@ -252,7 +252,7 @@ mod tests {
             torn,
             last_torn: (torn > 0).then(|| "at latest: 3 of a transfer's 4 accounts".into()),
             recent: LatencyPercentiles { p50: 21.34, p99: 60.2, p999: 70.0 },
-            ..Numbers::default()
+            ..DemoStats::default()
         };
         let status = Status {
             problems: Vec::new(),
@@ -281,7 +281,7 @@ mod tests {
             }),
             behind_it: 7,
         };
-        view.look(numbers, Some(status), Some(oldest));
+        view.update(stats, Some(status), Some(oldest));
         view
     }
 
@@ -294,7 +294,7 @@ mod tests {
     #[test]
     fn everything_fits_in_eighty_by_twenty_four() {
         let (text, _) = drawn(&view(0), 80, 24);
-        let shown = [
+        let expected = [
             "untorn demo · 4 source tablets → 3 replica tablets · gate on",
             "00:02",
             "20,000 committed and visible",
@@ -314,7 +314,7 @@ mod tests {
             "source-3 has not sent its Applying",
             "q quits · untorn status, explain, scan: http://127.0.0.1:7100",
         ];
-        for part in shown {
+        for part in expected {
             assert!(text.contains(part), "{part:?} is not on the screen:\n{text}");
         }
     }
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn the_plain_line_says_the_same() {
+    fn the_plain_line_has_the_same_numbers() {
         assert_eq!(
             view(0).to_string(),
             "   2s  10,000 txn/s  38,000 rows/s  commit→visible p50 21.3 p99 60.2 ms  212 wait (transfer-4711 for source-3, \

@@ -1,8 +1,8 @@
-//! The loop of the source's users: it paces the workload by what the pipeline takes.
+//! Drives the demo's workload, at the rate that the pipeline can sustain.
 
 use super::bank::Bank;
 use super::progress::DemoProgress;
-use super::universe::{Universe, WorkloadStep};
+use super::source::{DemoSource, WorkloadStep};
 use super::workload::{Committed, Workload};
 use crate::limits::DEMO_HISTORY_BYTES;
 use parking_lot::Mutex;
@@ -10,62 +10,61 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// Transactions of one step: enough to share the step's SafeTime records, few enough to leave in a moment.
+/// The maximum transactions per step: enough to amortize the step's SafeTime records, few enough to finish quickly.
 const STEP: usize = 64;
-/// A step begins when there is room for so many.
-const STEP_LEAST: usize = 16;
-/// An idle source gives a sign of life this often.
-const IDLE: Duration = Duration::from_millis(5);
+/// A step starts once there is capacity for this many transactions.
+const STEP_MIN: usize = 16;
+/// The heartbeat interval of an idle source.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Opens the accounts, waits until the replica shows them, and offers transfers until it is told to stop, then ends what
-/// is open. Returns early when the oracle is full.
-pub async fn offer(
+/// Opens the accounts, waits until they are visible on the replica, and runs transfers until `stop` is set. Then finishes the open transfers. Stops early if the auditor's history is full.
+pub async fn run_workload(
     mut workload: Workload,
-    universe: &Universe,
+    source: &DemoSource,
     bank: &Mutex<Bank>,
     progress: &DemoProgress,
     mut stop: watch::Receiver<bool>,
 ) {
     let bank = || bank.lock();
-    let mut step = WorkloadStep::new(universe.names().len());
+    let mut step = WorkloadStep::new(source.names().len());
     let mut committed: Vec<Committed> = Vec::with_capacity(STEP);
 
     committed.push(workload.opening(&mut bank(), &mut step));
     progress.committed(&committed);
-    universe.append(&mut step);
+    source.append(&mut step);
     loop {
-        if progress.numbers(false).in_flight == 0 {
+        if progress.stats(false).in_flight == 0 {
             progress.begin();
             break;
         }
         tokio::select! {
-            () = progress.more_room() => {}
+            () = progress.wait_for_capacity() => {}
             _ = stop.wait_for(|stop| *stop) => return,
         }
     }
 
     while !*stop.borrow() {
         tokio::select! {
-            () = universe.room() => {}
+            () = source.wait_for_capacity() => {}
             _ = stop.wait_for(|stop| *stop) => break,
         }
-        let mut room = progress.room();
-        if room < STEP_LEAST {
-            // Woken when transactions become visible; the time out is the idle source's sign of life.
-            room = match timeout(IDLE, progress.more_room()).await {
-                Ok(()) if progress.room() < STEP_LEAST => continue,
-                Ok(()) => progress.room(),
+        let mut capacity = progress.capacity();
+        if capacity < STEP_MIN {
+            // Woken when transactions become visible. On timeout, an empty step serves as a heartbeat.
+            capacity = match timeout(HEARTBEAT_INTERVAL, progress.wait_for_capacity()).await {
+                Ok(()) if progress.capacity() < STEP_MIN => continue,
+                Ok(()) => progress.capacity(),
                 Err(_) => 0,
             };
         }
         committed.clear();
         let full = {
             let mut bank = bank();
-            workload.step(room.min(STEP), &mut bank, &mut step, &mut committed);
+            workload.step(capacity.min(STEP), &mut bank, &mut step, &mut committed);
             bank.history_bytes() > DEMO_HISTORY_BYTES
         };
         progress.committed(&committed);
-        universe.append(&mut step);
+        source.append(&mut step);
         if full {
             tracing::warn!("the history that the auditor compares with is full, the workload ends here");
             break;
@@ -75,5 +74,5 @@ pub async fn offer(
     committed.clear();
     workload.finish(&mut bank(), &mut step, &mut committed);
     progress.committed(&committed);
-    universe.append(&mut step);
+    source.append(&mut step);
 }

@@ -1,25 +1,23 @@
-//! The source's users: transfers between accounts, as many as the pipeline takes.
+//! Generates the demo's transfers between accounts.
 //!
-//! Most transfers touch four accounts on two to four tablets. Some stay on one tablet, some write an account twice,
-//! some are aborted, and some stay open for a good part of a second while the others go on around them. All records of
-//! a step go to the WALs together, so a step is also what a SafeTime record closes.
+//! Most transfers touch four accounts on two to four tablets. Some stay on one tablet, some write an account twice, some are aborted, and some stay open for up to half a second while others continue. All records of a step are appended to the WALs together, so each step ends with a SafeTime record.
 
 use super::bank::Bank;
-use super::change::{DemoRecord, Number};
-use super::universe::{HybridClock, WorkloadStep};
+use super::change::{DemoRecord, TransactionNumber};
+use super::source::{HybridClock, WorkloadStep};
 use crate::record::HybridTime;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 use smallvec::SmallVec;
 
-/// What every account is opened with.
+/// The initial balance of every account.
 pub const OPENING_BALANCE: i64 = 1_000;
-/// Transfers that are open at once besides the long ones, so that records of several interleave in every stream.
+/// Concurrently open transfers, not counting long ones. Makes the records of several transfers interleave in every stream.
 const OPEN: usize = 8;
-/// Long transfers at once. They hold locks, and safe time does not wait for them.
+/// The maximum number of concurrent long transfers. They hold locks, but safe time does not wait for them.
 const LONG_MAX: usize = 8;
-/// Of a thousand transfers: how many are aborted, are long, write one account twice, or stay on one tablet.
+/// Per thousand transfers: how many are aborted, are long, write one account twice, or stay on one tablet.
 const ABORTED: u32 = 30;
 const LONG: u32 = 2;
 const TWICE: u32 = 10;
@@ -27,36 +25,36 @@ const ONE_TABLET: u32 = 200;
 
 /// One write of a transfer.
 #[derive(Clone, Copy, Debug)]
-struct Planned {
+struct PlannedWrite {
     account: u32,
     balance: i64,
 }
 
-/// A transfer that is not decided.
+/// An undecided transfer.
 #[derive(Debug)]
-struct Open {
-    number: Number,
-    /// The tablet that carries its Created and its Commit or Aborted record: that of its first write.
+struct OpenTransfer {
+    number: TransactionNumber,
+    /// The tablet of its first write, which carries its Created record and its Commit or Aborted record.
     home: usize,
-    /// All its writes in order; an account may stand here twice.
-    writes: SmallVec<[Planned; 5]>,
-    /// How many of them are in the WALs.
+    /// All of its writes, in order. An account may appear twice.
+    writes: SmallVec<[PlannedWrite; 5]>,
+    /// How many of the writes are already in the WALs.
     written: usize,
     aborts: bool,
-    /// Tablets that carried their Applying record early, before the commit.
+    /// Tablets whose Applying record has already been written.
     applying: SmallVec<[usize; 4]>,
 }
 
-/// The generator: pure, seeded, and cheap. It changes the bank and fills steps.
+/// The seeded transfer generator. It updates the bank and fills steps, and does no I/O.
 pub struct Workload {
     random: SmallRng,
     clock: HybridClock,
     tablets: usize,
     accounts: u32,
-    next: Number,
-    open: Vec<Open>,
-    /// Long transfers, each with when it ends.
-    long: Vec<(HybridTime, Open)>,
+    next: TransactionNumber,
+    open: Vec<OpenTransfer>,
+    /// Long transfers, each with its end time.
+    long: Vec<(HybridTime, OpenTransfer)>,
 }
 
 /// A transaction that a step committed.
@@ -68,7 +66,7 @@ pub struct Committed {
 }
 
 impl Workload {
-    /// A workload over a universe of so many tablets and accounts.
+    /// Creates a workload for a source with this many tablets and accounts.
     #[must_use]
     pub fn new(tablets: u16, accounts: u32, seed: u64) -> Self {
         Self {
@@ -82,11 +80,11 @@ impl Workload {
         }
     }
 
-    /// The first transaction: it opens every account. One transaction, so that a replica shows all accounts or none.
+    /// Opens every account in a single transaction, so that either all accounts are visible on a replica or none.
     pub fn opening(&mut self, bank: &mut Bank, step: &mut WorkloadStep) -> Committed {
-        let writes: SmallVec<[Planned; 5]> = (0..self.accounts)
+        let writes: SmallVec<[PlannedWrite; 5]> = (0..self.accounts)
             .filter(|&account| bank.lock(account).is_some())
-            .map(|account| Planned { account, balance: OPENING_BALANCE })
+            .map(|account| PlannedWrite { account, balance: OPENING_BALANCE })
             .collect();
         let open = self.begin(writes, false, step);
         let committed = self.commit(open, bank, step);
@@ -94,8 +92,7 @@ impl Workload {
         committed
     }
 
-    /// One step: about `commits` transfers commit, long ones end whose time has come, and every tablet gets a SafeTime
-    /// record. With `commits` at 0 it is the sign of life of an idle source.
+    /// Runs one step: about `commits` transfers commit, long transfers that are due finish, and every tablet gets a SafeTime record. With `commits` at 0, this is an idle source's heartbeat.
     pub fn step(&mut self, commits: usize, bank: &mut Bank, step: &mut WorkloadStep, committed: &mut Vec<Committed>) {
         let now = self.clock.tick();
         while let Some(index) = self.long.iter().position(|(until, _)| *until <= now) {
@@ -112,7 +109,7 @@ impl Workload {
         self.safe_time(step);
     }
 
-    /// Ends everything that is open.
+    /// Finishes all open transfers.
     pub fn finish(&mut self, bank: &mut Bank, step: &mut WorkloadStep, committed: &mut Vec<Committed>) {
         let long = self.long.drain(..).map(|(_, open)| open);
         let open: Vec<_> = self.open.drain(..).chain(long).collect();
@@ -122,8 +119,7 @@ impl Workload {
         self.safe_time(step);
     }
 
-    /// Every tablet has carried all that was committed up to now: true, because a step's records go to the WALs together
-    /// and the clock never gives this time again.
+    /// Writes a SafeTime record to every tablet. This is valid because a step's records are appended together, and the clock never returns this time again.
     fn safe_time(&mut self, step: &mut WorkloadStep) {
         let time = self.clock.tick();
         for records in &mut step.records {
@@ -135,51 +131,50 @@ impl Workload {
         account as usize % self.tablets
     }
 
-    fn chance(&mut self, of_a_thousand: u32) -> bool {
-        self.random.random_range(0..1_000) < of_a_thousand
+    fn chance(&mut self, per_thousand: u32) -> bool {
+        self.random.random_range(0..1_000) < per_thousand
     }
 
-    /// Locks accounts, moves money between them, and begins the transfer. Accounts that others hold are passed over; a
-    /// transfer that finds fewer than two does not begin.
+    /// Locks accounts, plans the new balances, and starts the transfer. Accounts that are already locked are skipped; with fewer than two accounts, no transfer starts.
     fn begin_transfer(&mut self, bank: &mut Bank, step: &mut WorkloadStep, now: HybridTime) {
-        let wanted = if self.chance(ONE_TABLET) { 2 } else { 4 };
+        let target_count = if self.chance(ONE_TABLET) { 2 } else { 4 };
         let mut home: Option<usize> = None;
-        let mut held: SmallVec<[(u32, i64); 4]> = SmallVec::new();
-        for _ in 0..wanted * 2 {
+        let mut locked: SmallVec<[(u32, i64); 4]> = SmallVec::new();
+        for _ in 0..target_count * 2 {
             let mut account = self.random.random_range(0..self.accounts);
-            if wanted == 2
+            if target_count == 2
                 && let Some(home) = home
             {
-                // The nearest account below on the same tablet.
+                // Move to a nearby account on the home tablet.
                 account = account - account % self.tablets as u32 + home as u32;
             }
             if account < self.accounts
                 && let Some(balance) = bank.lock(account)
             {
                 home.get_or_insert(self.tablet(account));
-                held.push((account, balance));
+                locked.push((account, balance));
             }
-            if held.len() == wanted {
+            if locked.len() == target_count {
                 break;
             }
         }
-        let (pairs, spare) = held.as_chunks_mut::<2>();
+        let (pairs, spare) = locked.as_chunks_mut::<2>();
         for (account, _) in spare {
             bank.unlock(*account);
         }
         if pairs.is_empty() {
             return;
         }
-        let mut writes: SmallVec<[Planned; 5]> = SmallVec::new();
+        let mut writes: SmallVec<[PlannedWrite; 5]> = SmallVec::new();
         for [from, to] in pairs {
             let amount = self.random.random_range(0..=from.1.min(100));
             from.1 -= amount;
             to.1 += amount;
-            writes.extend([from, to].map(|&mut (account, balance)| Planned { account, balance }));
+            writes.extend([from, to].map(|&mut (account, balance)| PlannedWrite { account, balance }));
         }
         if self.chance(TWICE) {
-            // Its first write is not what stands in the end.
-            let first = Planned { balance: writes[0].balance + 1, ..writes[0] };
+            // Add an initial write that is later overwritten.
+            let first = PlannedWrite { balance: writes[0].balance + 1, ..writes[0] };
             writes.insert(0, first);
         }
         let long = self.long.len() < LONG_MAX && self.chance(LONG);
@@ -200,20 +195,20 @@ impl Workload {
     }
 
     /// Writes a Created record and the first half of the writes.
-    fn begin(&mut self, writes: SmallVec<[Planned; 5]>, aborts: bool, step: &mut WorkloadStep) -> Open {
+    fn begin(&mut self, writes: SmallVec<[PlannedWrite; 5]>, aborts: bool, step: &mut WorkloadStep) -> OpenTransfer {
         self.next += 1;
         let home = writes.first().map_or(0, |write| self.tablet(write.account));
         step.records[home].push(DemoRecord::Created(self.next));
-        step.began.push(self.next);
+        step.started.push(self.next);
         let half = writes.len() / 2;
-        let mut open = Open { number: self.next, home, writes, written: 0, aborts, applying: SmallVec::new() };
+        let mut open = OpenTransfer { number: self.next, home, writes, written: 0, aborts, applying: SmallVec::new() };
         self.write(&mut open, half, step);
         open
     }
 
-    /// Writes up to so many of the outstanding writes.
-    fn write(&self, open: &mut Open, most: usize, step: &mut WorkloadStep) {
-        for write in open.writes.iter().skip(open.written).take(most) {
+    /// Writes at most `limit` of the outstanding writes.
+    fn write(&self, open: &mut OpenTransfer, limit: usize, step: &mut WorkloadStep) {
+        for write in open.writes.iter().skip(open.written).take(limit) {
             step.records[self.tablet(write.account)].push(DemoRecord::Write {
                 transaction: open.number,
                 account: write.account,
@@ -224,7 +219,7 @@ impl Workload {
     }
 
     /// Writes a tablet's Applying record, once.
-    fn applying(&self, open: &mut Open, tablet: usize, step: &mut WorkloadStep) {
+    fn applying(&self, open: &mut OpenTransfer, tablet: usize, step: &mut WorkloadStep) {
         if open.applying.contains(&tablet) {
             return;
         }
@@ -233,31 +228,31 @@ impl Workload {
         open.applying.push(tablet);
     }
 
-    fn end(&mut self, mut open: Open, bank: &mut Bank, step: &mut WorkloadStep) -> Option<Committed> {
+    fn end(&mut self, mut open: OpenTransfer, bank: &mut Bank, step: &mut WorkloadStep) -> Option<Committed> {
         if !open.aborts {
             return Some(self.commit(open, bank, step));
         }
-        // An aborted transfer may leave writes out.
-        let most = self.random.random_range(0..=open.writes.len());
-        self.write(&mut open, most, step);
+        // An aborted transfer may omit some of its writes.
+        let limit = self.random.random_range(0..=open.writes.len());
+        self.write(&mut open, limit, step);
         step.records[open.home].push(DemoRecord::Aborted(open.number));
-        step.ended.push(open.number);
+        step.finished.push(open.number);
         open.writes.iter().for_each(|write| bank.unlock(write.account));
         None
     }
 
-    /// Writes what is outstanding, then the Commit record and the Applying records in any order.
-    fn commit(&mut self, mut open: Open, bank: &mut Bank, step: &mut WorkloadStep) -> Committed {
+    /// Writes the outstanding writes, then the Commit record and the Applying records in random order.
+    fn commit(&mut self, mut open: OpenTransfer, bank: &mut Bank, step: &mut WorkloadStep) -> Committed {
         self.write(&mut open, usize::MAX, step);
         let mut involved: SmallVec<[(u16, u16); 4]> = SmallVec::new();
         let mut last: SmallVec<[(u32, i64); 5]> = SmallVec::new();
         for write in &open.writes {
             let tablet = self.tablet(write.account) as u16;
-            match involved.iter_mut().find(|(held, _)| *held == tablet) {
+            match involved.iter_mut().find(|(candidate, _)| *candidate == tablet) {
                 Some((_, records)) => *records += 1,
                 None => involved.push((tablet, 1)),
             }
-            // Only the first account of a transfer is ever written twice, and then at once.
+            // Only a transfer's first account is ever written twice, and those writes are consecutive.
             match last.last_mut().filter(|(account, _)| *account == write.account) {
                 Some((_, balance)) => *balance = write.balance,
                 None => last.push((write.account, write.balance)),
@@ -275,7 +270,7 @@ impl Workload {
                 self.applying(&mut open, tablet.into(), step);
             }
         }
-        step.ended.push(open.number);
+        step.finished.push(open.number);
         bank.commit(time, last);
         Committed { time, rows: open.writes.len() as u32 }
     }
@@ -287,7 +282,7 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     #[test]
-    fn every_kind_of_transfer_ends_once_and_leaves_the_sum() {
+    fn every_kind_of_transfer_ends_once_and_preserves_the_sum() {
         let (mut bank, mut workload, mut step) = (Bank::new(400), Workload::new(4, 400, 3), WorkloadStep::new(4));
         let mut committed = vec![workload.opening(&mut bank, &mut step)];
         for _ in 0..200 {

@@ -4,33 +4,32 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::time::Duration;
 
-/// Exponential with jitter: each wait lies between half and the whole of a bound that doubles from `first` to `last`.
-/// The jitter keeps many pullers that lost one server from coming back to it all at once.
+/// Exponential backoff with jitter: each wait is between half of and the full bound, which doubles from `initial` to `max`. The jitter keeps pullers that lost the same server from all reconnecting at once.
 #[derive(Debug)]
 pub struct Backoff {
-    first: Duration,
-    last: Duration,
+    initial: Duration,
+    max: Duration,
     bound: Duration,
     random: SmallRng,
 }
 
 impl Backoff {
-    /// Begins at `first`, never above `last`. The seed is handed in, so that a test's waits are its own.
+    /// Creates a backoff that starts at `initial` and never exceeds `max`. The seed is a parameter so that tests are deterministic.
     #[must_use]
-    pub fn new(first: Duration, last: Duration, seed: u64) -> Self {
-        Self { first, last, bound: first, random: SmallRng::seed_from_u64(seed) }
+    pub fn new(initial: Duration, max: Duration, seed: u64) -> Self {
+        Self { initial, max, bound: initial, random: SmallRng::seed_from_u64(seed) }
     }
 
-    /// How long to wait now.
+    /// Returns the next wait.
     pub fn next_wait(&mut self) -> Duration {
         let wait = self.bound.mul_f64(self.random.random_range(0.5..=1.0));
-        self.bound = (self.bound * 2).min(self.last);
+        self.bound = (self.bound * 2).min(self.max);
         wait
     }
 
-    /// It worked: the next failure waits the shortest again.
+    /// Resets the backoff after a success, so that the next failure has the shortest wait.
     pub fn reset(&mut self) {
-        self.bound = self.first;
+        self.bound = self.initial;
     }
 }
 

@@ -1,11 +1,8 @@
-//! How many bytes of records may be on their way (rule "bounded").
+//! Limits the bytes of records in flight (rule "bounded").
 
-/// A byte budget that streams share. Half of it is cut into equal shares, one a stream, which nobody else can take: so
-/// a stream that a waiting transaction needs, or that holds safe time back, always gets on, however far the others ran
-/// ahead. The other half goes to whoever comes first.
+/// A byte budget shared by streams. Half of it is divided into equal shares, each reserved for one stream, so a stream that a waiting transaction or safe time needs always makes progress, however far ahead the others are. The other half is first come, first served.
 ///
-/// Bytes are taken after a batch came, because nobody knows its size before. So a stream may exceed its allowance by one
-/// batch; and a batch of any size passes when its stream holds nothing else.
+/// Bytes are acquired after a batch has arrived, because its size is not known before. So a stream may exceed its allowance by one batch, and a batch of any size is admitted if its stream has nothing else in flight.
 #[derive(Debug)]
 pub struct Budget {
     share: usize,
@@ -14,13 +11,13 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// A budget of `total` bytes for this many streams.
+    /// Creates a budget of `total` bytes for this many streams.
     #[must_use]
     pub fn new(total: usize, streams: usize) -> Self {
         Self { share: total / 2 / streams.max(1), pool: total - total / 2, used: vec![0; streams] }
     }
 
-    /// There is a stream of this number from now on: the shares are cut anew.
+    /// Adds the stream with this index, and recomputes the shares.
     pub fn admit(&mut self, stream: usize) {
         if stream >= self.used.len() {
             self.used.resize(stream + 1, 0);
@@ -35,39 +32,39 @@ impl Budget {
         used < self.share.max(1) || self.free() > 0
     }
 
-    /// The stream holds this many bytes more.
-    pub fn take(&mut self, stream: usize, bytes: usize) {
+    /// Charges this many bytes to the stream.
+    pub fn acquire(&mut self, stream: usize, bytes: usize) {
         if let Some(used) = self.used.get_mut(stream) {
             *used += bytes;
         }
     }
 
-    /// The stream holds this many bytes less.
-    pub fn give_back(&mut self, stream: usize, bytes: usize) {
+    /// Releases this many of the stream's bytes.
+    pub fn release(&mut self, stream: usize, bytes: usize) {
         if let Some(used) = self.used.get_mut(stream) {
             *used = used.saturating_sub(bytes);
         }
     }
 
-    /// What one stream holds, in bytes.
+    /// Returns the bytes that one stream uses.
     #[must_use]
-    pub fn held_by(&self, stream: usize) -> usize {
+    pub fn used_by(&self, stream: usize) -> usize {
         self.used.get(stream).copied().unwrap_or_default()
     }
 
-    /// What all streams hold, in bytes.
+    /// Returns the bytes that all streams use.
     #[must_use]
     pub fn in_use(&self) -> usize {
         self.used.iter().sum()
     }
 
-    /// What is left to whoever comes first, in bytes. At 0 every stream waits that holds its own share.
+    /// Returns the bytes left in the shared pool. At 0, every stream that has used up its own share waits.
     #[must_use]
     pub fn free(&self) -> usize {
         self.pool.saturating_sub(self.pool_used())
     }
 
-    /// What streams hold beyond their shares.
+    /// Returns the bytes that streams use beyond their shares.
     fn pool_used(&self) -> usize {
         self.used.iter().map(|used| used.saturating_sub(self.share)).sum()
     }
@@ -91,10 +88,10 @@ mod tests {
                 let stream = stream % streams;
                 if give {
                     if let Some(bytes) = held[stream].pop() {
-                        budget.give_back(stream, bytes);
+                        budget.release(stream, bytes);
                     }
                 } else if budget.may_pull(stream) {
-                    budget.take(stream, bytes);
+                    budget.acquire(stream, bytes);
                     held[stream].push(bytes);
                 }
                 prop_assert!(budget.in_use() < total + streams * 100, "one batch a stream above the total at most");
@@ -103,7 +100,7 @@ mod tests {
                 }
             }
             for (stream, held) in held.into_iter().enumerate() {
-                budget.give_back(stream, held.into_iter().sum());
+                budget.release(stream, held.into_iter().sum());
             }
             prop_assert_eq!(budget.in_use(), 0);
         }

@@ -1,6 +1,4 @@
-//! A puller's bookkeeping. Pure: what a stream's batches become ([`BatchRouter`]), in which order they go out ([`Window`])
-//! and how far apart ([`Linger`]), how much may be on its way ([`Budget`]), how long to wait after a failure
-//! ([`Backoff`]), and what its slot holds back at the server ([`Forecast`]).
+//! A puller's bookkeeping, without I/O: how a stream's batches are routed ([`BatchRouter`]), in which order they are sent ([`Window`]) and at what intervals ([`Linger`]), how much may be in flight ([`Budget`]), how long to wait after a failure ([`Backoff`]), and how much WAL the slot retains on the server ([`Forecast`]).
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 

@@ -1,79 +1,78 @@
-//! What a slot holds back at its server, and when that ends badly. Pure.
+//! How much WAL a slot retains on its server, and when to warn about it. No I/O.
 
-/// What a source keeps for a stream that has not taken it yet.
+/// What a source retains for a stream that has not consumed it yet.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Retention {
-    /// Bytes of WAL that the server keeps for the slot.
+    /// Bytes of WAL that the server retains for the slot.
     pub retained: u64,
-    /// Bytes of WAL that it may still write before the slot is lost; `None` where nothing but its disk limits it.
+    /// Bytes of WAL that the server may still write before the slot is lost; `None` if only its disk is the limit.
     pub safe: Option<u64>,
-    /// Age in seconds of the oldest transaction that is prepared in this database; 0 where none is.
+    /// Age in seconds of the oldest prepared transaction in this database; 0 if there is none.
     pub prepared_oldest_seconds: f64,
 }
 
-/// Something that an operator should do something about.
+/// A condition that needs an operator's attention.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Warning {
-    /// At this pace the slot is lost in so many seconds; 0 where it may be lost at any moment.
+    /// At the current rate the slot will be lost in this many seconds; 0 if it may be lost at any moment.
     LostIn { seconds: u64 },
-    /// So many bytes are kept, twice as many as when it was said last, and nothing but the disk ends it.
-    Grows { retained: u64 },
-    /// A transaction has been prepared for so long.
+    /// This many bytes are retained, at least twice as many as at the last warning, and only the disk limits the growth.
+    Growing { retained: u64 },
+    /// A transaction has been prepared for this long.
     Prepared { seconds: u64 },
 }
 
-/// Bytes kept below which growth alone is not worth a word: an hour of a busy server.
-const GROWS_FROM: u64 = 8 << 30;
-/// Seconds before the slot is lost from which on that is said, and again whenever half of them have passed.
-const LOST_SOON: u64 = 6 * 3600;
-/// Seconds that a transaction is prepared before that is said, and again whenever twice as many have passed.
-const PREPARED_LONG: u64 = 300;
+/// The retained bytes below which growth alone causes no warning: about an hour of a busy server's WAL.
+const GROWTH_WARNING_BYTES: u64 = 8 << 30;
+/// How many seconds before the slot is lost the first warning is issued. It is repeated whenever the remaining time halves.
+const SLOT_LOSS_WARNING_SECONDS: u64 = 6 * 3600;
+/// How many seconds a transaction may stay prepared before a warning is issued. It is repeated whenever the age doubles.
+const PREPARED_WARNING_SECONDS: u64 = 300;
 
-/// Looks at one stream's retention from time to time, and says when it is time to say something: each thing again only
-/// once it is twice as bad.
+/// Observes one stream's retention periodically, and decides when to warn. Each warning is repeated only once the condition is twice as bad.
 #[derive(Clone, Debug, Default)]
 pub struct Forecast {
-    /// When it was looked last, in milliseconds of any clock, and what could still be written then.
+    /// The time of the last observation, in milliseconds of any clock, and the bytes that could still be written then.
     last: Option<(u64, u64)>,
-    said_lost: Option<u64>,
-    said_grows: u64,
-    said_prepared: u64,
+    warned_lost_in: Option<u64>,
+    warned_retained: u64,
+    warned_prepared: u64,
 }
 
 impl Forecast {
-    pub fn observe(&mut self, now_ms: u64, seen: &Retention) -> Vec<Warning> {
+    pub fn observe(&mut self, now_ms: u64, retention: &Retention) -> Vec<Warning> {
         let mut warnings = Vec::new();
-        match seen.safe {
+        match retention.safe {
             Some(safe) => {
                 if let Some(seconds) = self.lost_in(now_ms, safe) {
-                    let worse = self.said_lost.is_none_or(|said| seconds <= said / 2);
-                    if seconds <= LOST_SOON && worse && self.said_lost != Some(0) {
-                        self.said_lost = Some(seconds);
+                    let worse = self.warned_lost_in.is_none_or(|warned| seconds <= warned / 2);
+                    if seconds <= SLOT_LOSS_WARNING_SECONDS && worse && self.warned_lost_in != Some(0) {
+                        self.warned_lost_in = Some(seconds);
                         warnings.push(Warning::LostIn { seconds });
-                    } else if seconds > LOST_SOON {
-                        self.said_lost = None;
+                    } else if seconds > SLOT_LOSS_WARNING_SECONDS {
+                        self.warned_lost_in = None;
                     }
                 }
                 self.last = Some((now_ms, safe));
             }
-            None if seen.retained >= GROWS_FROM.max(self.said_grows.saturating_mul(2)) => {
-                self.said_grows = seen.retained;
-                warnings.push(Warning::Grows { retained: seen.retained });
+            None if retention.retained >= GROWTH_WARNING_BYTES.max(self.warned_retained.saturating_mul(2)) => {
+                self.warned_retained = retention.retained;
+                warnings.push(Warning::Growing { retained: retention.retained });
             }
-            None if seen.retained < GROWS_FROM => self.said_grows = 0,
+            None if retention.retained < GROWTH_WARNING_BYTES => self.warned_retained = 0,
             None => {}
         }
-        let seconds = seen.prepared_oldest_seconds as u64;
-        if seconds >= PREPARED_LONG.max(self.said_prepared.saturating_mul(2)) {
-            self.said_prepared = seconds;
+        let seconds = retention.prepared_oldest_seconds as u64;
+        if seconds >= PREPARED_WARNING_SECONDS.max(self.warned_prepared.saturating_mul(2)) {
+            self.warned_prepared = seconds;
             warnings.push(Warning::Prepared { seconds });
-        } else if seconds < PREPARED_LONG {
-            self.said_prepared = 0;
+        } else if seconds < PREPARED_WARNING_SECONDS {
+            self.warned_prepared = 0;
         }
         warnings
     }
 
-    /// Seconds until nothing may be written any more, at the pace since the last look; `None` while it does not shrink.
+    /// Returns the seconds until the slot is lost, at the rate since the last observation; `None` if the margin is not shrinking.
     fn lost_in(&self, now_ms: u64, safe: u64) -> Option<u64> {
         if safe == 0 {
             return Some(0);
@@ -96,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_that_runs_out_is_told_early_and_again_when_it_is_twice_as_near() {
+    fn slot_loss_is_reported_early_and_again_when_the_time_halves() {
         let mut forecast = Forecast::default();
         assert_eq!(forecast.observe(0, &safe(100 * GIB)), [], "nothing to compare with");
         assert_eq!(forecast.observe(10_000, &safe(100 * GIB)), [], "it does not shrink");
@@ -112,20 +111,20 @@ mod tests {
     }
 
     #[test]
-    fn growth_without_a_limit_is_told_whenever_it_doubled() {
+    fn unlimited_growth_is_reported_whenever_it_doubles() {
         let mut forecast = Forecast::default();
         let retained = |retained| Retention { retained, ..Retention::default() };
-        let told: Vec<_> =
+        let warnings: Vec<_> =
             [1, 8, 9, 15, 16, 40, 1, 8].map(|gib| forecast.observe(0, &retained(gib * GIB)).len()).to_vec();
-        assert_eq!(told, [0, 1, 0, 0, 1, 1, 0, 1]);
+        assert_eq!(warnings, [0, 1, 0, 0, 1, 1, 0, 1]);
     }
 
     #[test]
-    fn a_transaction_that_stays_prepared_is_told() {
+    fn a_transaction_that_stays_prepared_is_reported() {
         let mut forecast = Forecast::default();
         let prepared = |seconds| Retention { prepared_oldest_seconds: seconds, ..Retention::default() };
-        let told: Vec<_> =
+        let warnings: Vec<_> =
             [10.0, 301.0, 500.0, 602.5, 0.0, 300.0].map(|s| forecast.observe(0, &prepared(s)).len()).to_vec();
-        assert_eq!(told, [0, 1, 0, 1, 0, 1]);
+        assert_eq!(warnings, [0, 1, 0, 1, 0, 1]);
     }
 }

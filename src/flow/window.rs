@@ -1,34 +1,31 @@
-//! The order in which a stream's batches go out.
+//! The order in which a stream's batches are sent.
 
 use crate::record::OpId;
 use std::collections::VecDeque;
 
-/// A puller's window: while one batch is being stored at the replica tablets, the reports of the batches before it are
-/// on their way to the log, and the next one gathers. One batch is stored at a time, because each names the position
-/// that it follows at its tablets; reports go out in order, several at once.
+/// A puller's pipeline: while one batch is being stored at the replica tablets, the reports of earlier batches are in flight to the log, and the next batch accumulates. Only one batch is stored at a time, because each specifies the position that it follows at its tablets; reports are sent in order, several at once.
 ///
-/// It keeps `received >= stored >= durable >= checkpointed` (rule "durable first"): what came from the source, is durable at the replica
-/// tablets, is in the log too, and was acknowledged to the source.
+/// It maintains `received >= stored >= durable >= checkpointed` (rule "durable first"): the positions received from the source, durable at the replica tablets, also in the log, and acknowledged to the source.
 #[derive(Debug)]
 pub struct Window {
     received: OpId,
     stored: OpId,
     durable: OpId,
     checkpointed: OpId,
-    storing: Option<Sent>,
-    reporting: VecDeque<Sent>,
+    storing: Option<InFlightBatch>,
+    reporting: VecDeque<InFlightBatch>,
     depth: usize,
 }
 
-/// A batch that is on its way.
+/// A batch in flight.
 #[derive(Debug)]
-struct Sent {
+struct InFlightBatch {
     upto: OpId,
     bytes: usize,
 }
 
 impl Window {
-    /// Nothing is on its way, and the log holds this checkpoint. At most `depth` reports are on their way at once.
+    /// Creates an empty window at the log's checkpoint. At most `depth` reports may be in flight at once.
     #[must_use]
     pub fn new(checkpoint: OpId, depth: usize) -> Self {
         Self {
@@ -42,7 +39,7 @@ impl Window {
         }
     }
 
-    /// Records up to here came from the source.
+    /// Records that the source has delivered records up to this position.
     pub fn received(&mut self, upto: OpId) {
         self.received = self.received.max(upto);
     }
@@ -53,14 +50,14 @@ impl Window {
         self.storing.is_none() && self.reporting.len() < self.depth
     }
 
-    /// A batch goes to the tablets.
+    /// Records that a batch is being sent to the tablets.
     pub fn storing(&mut self, upto: OpId, bytes: usize) {
         debug_assert!(self.may_store(), "one batch at a time");
         debug_assert!(self.stored <= upto && upto <= self.received, "stored <= stored now <= received");
-        self.storing = Some(Sent { upto, bytes });
+        self.storing = Some(InFlightBatch { upto, bytes });
     }
 
-    /// The batch is durable at every tablet that it went to: its report may go out.
+    /// Records that the batch is durable at all of its tablets, so that its report may be sent.
     pub fn stored(&mut self) {
         if let Some(sent) = self.storing.take() {
             self.stored = self.stored.max(sent.upto);
@@ -69,10 +66,10 @@ impl Window {
         debug_assert!(self.is_ordered(), "received >= durable >= checkpointed");
     }
 
-    /// The oldest report is durable in the log: how many bytes are free again.
+    /// Records that the oldest report is durable in the log. Returns the number of bytes freed.
     ///
     /// # Errors
-    /// The log answered another checkpoint than the report's.
+    /// The log returned a checkpoint other than the report's.
     pub fn reported(&mut self, checkpoint: OpId) -> Result<usize, String> {
         let Some(sent) = self.reporting.pop_front() else {
             return Err(format!("the log answered checkpoint {checkpoint}, but nothing was reported"));
@@ -85,7 +82,7 @@ impl Window {
         Ok(sent.bytes)
     }
 
-    /// The source was told that it may forget everything up to here.
+    /// Records that everything up to this position was acknowledged to the source.
     pub fn acknowledged(&mut self, upto: OpId) {
         self.checkpointed = self.checkpointed.max(upto);
         debug_assert!(self.is_ordered(), "received >= durable >= checkpointed");
@@ -95,12 +92,12 @@ impl Window {
         self.received >= self.stored && self.stored >= self.durable && self.durable >= self.checkpointed
     }
 
-    /// Whether nothing is on its way.
+    /// Whether nothing is in flight.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.storing.is_none() && self.reporting.is_empty()
     }
-    /// Received, durable and checkpointed position.
+    /// Returns the received, durable and checkpointed positions.
     #[must_use]
     pub fn positions(&self) -> [OpId; 3] {
         [self.received, self.durable, self.checkpointed]
@@ -143,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_to_another_report_is_an_error() {
+    fn a_response_to_another_report_is_an_error() {
         let mut window = Window::new(OpId::ZERO, 1);
         assert!(window.reported(OpId::ZERO).is_err());
         window.received(OpId::new(0, 2));

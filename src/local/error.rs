@@ -1,40 +1,40 @@
-//! Why a call on the tables of one's own was refused.
+//! Errors of calls on local tables.
 
-/// What a program tells errors apart by.
+/// The machine-readable class of an error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reason {
     /// Another transaction wrote the key first. This one is aborted.
     Conflict,
-    /// It was open for longer than `local.max_transaction_duration`, and is aborted.
+    /// The transaction was open for longer than `local.max_transaction_duration`, and is aborted.
     Expired,
-    /// It was rolled back, or aborted by a failure.
+    /// The transaction was rolled back, or aborted by a failure.
     Aborted,
     AlreadyCommitted,
-    /// The commit may have happened: ask by the id.
+    /// The commit may have succeeded. The client must query the outcome by ID.
     OutcomeUnknown,
     UnknownTransaction,
     UnknownTable,
     TableExists,
-    /// The table is one that a source brings.
+    /// The table is replicated from a source.
     Replicated,
     /// The replica is a PostgreSQL server.
     PostgresReplica,
     DuplicateKey,
     NullValue,
     BadValue,
-    /// A number that its type cannot hold.
+    /// A number is out of range for its type.
     OutOfRange,
-    /// A text that its type cannot hold.
+    /// A text is too long for its type.
     TooLong,
-    /// A key or row above the limit.
+    /// A key or row exceeds the size limit.
     TooLarge,
     BadRequest,
-    /// The versions of that time were collected, or it has not come yet.
+    /// The versions at that time were garbage-collected, or the time is in the future.
     TimeNotKept,
     /// Too many transactions are open, or their writes take too much memory.
     Exhausted,
     ClockOffset,
-    /// Another process leads, the replica is not ready, or a tablet does not answer.
+    /// Another process leads, the replica is not ready, or a tablet does not respond.
     Unavailable,
 }
 
@@ -43,7 +43,7 @@ pub enum Reason {
 pub struct LocalError {
     pub reason: Reason,
     pub message: String,
-    /// Of a conflict: the texts of the key, and who wrote it first, unless that is too long ago to say.
+    /// For a conflict: the key's values as text, and the ID of the first writer if it is still known.
     pub conflict: Option<Box<(Vec<String>, Option<String>)>>,
 }
 

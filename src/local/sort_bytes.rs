@@ -1,11 +1,11 @@
-//! Bytes that sort as the values of a type do. They decide where rows live, so they never change.
+//! Order-preserving byte encodings of values. They determine where rows are stored, so they must never change.
 
 use crate::pg_text::decimal::Decimal;
 use smallvec::SmallVec;
 
 pub(super) type SortBytes = SmallVec<[u8; 32]>;
 
-/// Short for small numbers: their length comes first.
+/// Encodes an integer with its length first, so that small numbers are short.
 pub(super) fn integer(number: i64) -> SortBytes {
     let unused = if number < 0 { number.leading_ones() } else { number.leading_zeros() } / 8;
     let length = 8 - unused as u8;
@@ -14,7 +14,7 @@ pub(super) fn integer(number: i64) -> SortBytes {
     bytes
 }
 
-/// NaN is the largest, as in PostgreSQL.
+/// Encodes a decimal number. NaN sorts last, as in PostgreSQL.
 pub(super) fn decimal(text: &str) -> SortBytes {
     let number = match (text, Decimal::parse(text)) {
         ("-Infinity", _) => return SortBytes::from_slice(&[1]),
@@ -29,7 +29,7 @@ pub(super) fn decimal(text: &str) -> SortBytes {
     bytes
 }
 
-/// The printed forms of the years 1 to 9999 sort as they are: `-` comes before the digits, and `i` behind them.
-pub(super) fn moment(text: &str) -> SortBytes {
+/// Encodes a date or timestamp. For the years 1 to 9999 the text sorts correctly as it is: the `-` of `-infinity` sorts before the digits, and the `i` of `infinity` after them.
+pub(super) fn timestamp(text: &str) -> SortBytes {
     text.trim_end_matches("+00").as_bytes().into()
 }

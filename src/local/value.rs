@@ -1,16 +1,16 @@
-//! PostgreSQL's types: a value in any usual spelling becomes the text that PostgreSQL would print, and bytes that sort as it does.
+//! PostgreSQL's types for local tables. Converts a value in any common input syntax to the text that PostgreSQL would print, and to bytes that sort as the value does.
 
 use super::sort_bytes::{self, SortBytes};
 use super::{LocalError, Reason};
 use crate::limits::{ARRAY_ELEMENTS_MAX, LOCAL_ROW_BYTES_MAX};
 use crate::pg_text::array::TextArray;
 use crate::pg_text::interval::Interval;
-use crate::pg_text::{Misfit, calendar, decimal, float, json, scalar};
+use crate::pg_text::{ParseError, calendar, decimal, float, json, scalar};
 use std::borrow::Cow;
 use std::fmt;
 
-/// Characters of a value that an error repeats.
-const QUOTED: usize = 64;
+/// Maximum characters of a value that an error message quotes.
+const QUOTED_CHARS_MAX: usize = 64;
 /// The longest `varchar` and the highest precision of `numeric`, as in PostgreSQL.
 const MODIFIER_MAX: (u32, u32) = (10 << 20, 1_000);
 
@@ -38,7 +38,7 @@ enum Scalar {
     Jsonb,
 }
 
-/// Each type's own name first, then what SQL calls it.
+/// The names of each type: its internal name first, then its SQL aliases.
 const NAMES: [(Scalar, &[&str]); 19] = [
     (Scalar::Bool, &["bool", "boolean"]),
     (Scalar::Int2, &["int2", "smallint"]),
@@ -69,7 +69,7 @@ pub struct ColumnType {
 
 impl ColumnType {
     /// # Errors
-    /// There is no such type here.
+    /// Local tables do not support this type.
     pub fn named(name: &str) -> Result<Self, LocalError> {
         let words = name.split_whitespace().collect::<Vec<_>>().join(" ").to_ascii_lowercase();
         let element = words.strip_prefix('_').or_else(|| words.strip_suffix("[]"));
@@ -88,10 +88,10 @@ impl ColumnType {
         !self.is_array && !matches!(self.scalar, Scalar::Interval | Scalar::Json | Scalar::Jsonb)
     }
 
-    /// In a key, equal values also get equal texts: `1.50` is `1.5` there, and `-0` is `0`.
+    /// Returns the canonical text of a value. In a key, equal values also get equal texts: `1.50` becomes `1.5`, and `-0` becomes `0`.
     ///
     /// # Errors
-    /// It is no value of this type.
+    /// The value is not valid for this type.
     pub fn canonical(self, value: &[u8], is_key: bool) -> Result<Cow<'_, str>, LocalError> {
         let text = std::str::from_utf8(value).ok().filter(|text| !text.contains('\0'));
         let text = text.ok_or_else(|| Reason::BadValue.error("a value is not UTF-8, or has a zero byte"))?;
@@ -99,23 +99,23 @@ impl ColumnType {
             true => self.scalar.canonical_array(text).map(Cow::Owned),
             false => self.scalar.canonical(text, is_key),
         };
-        canonical.map_err(|misfit| match misfit {
-            Misfit::Syntax | Misfit::ZeroByte => {
+        canonical.map_err(|error| match error {
+            ParseError::Syntax | ParseError::ZeroByte => {
                 Reason::BadValue.error(format!("invalid input syntax for type {self}: {}", quoted(text)))
             }
-            Misfit::Range => {
+            ParseError::Range => {
                 Reason::OutOfRange.error(format!("value {} is out of range for type {self}", quoted(text)))
             }
-            Misfit::Length => Reason::TooLong.error(format!("value too long for type {self}")),
+            ParseError::Length => Reason::TooLong.error(format!("value too long for type {self}")),
         })
     }
 
-    /// Of a canonical text.
+    /// Returns the order-preserving encoding of a canonical text.
     pub(super) fn sort_bytes(self, text: &str) -> SortBytes {
         match self.scalar {
             Scalar::Int2 | Scalar::Int4 | Scalar::Int8 => sort_bytes::integer(text.parse().unwrap_or_default()),
             Scalar::Float4 | Scalar::Float8 | Scalar::Numeric(_) => sort_bytes::decimal(text),
-            Scalar::Date | Scalar::Timestamp | Scalar::TimestampTz => sort_bytes::moment(text),
+            Scalar::Date | Scalar::Timestamp | Scalar::TimestampTz => sort_bytes::timestamp(text),
             Scalar::Char(_) => text.trim_end_matches(' ').as_bytes().into(),
             _ => text.as_bytes().into(),
         }
@@ -123,7 +123,7 @@ impl ColumnType {
 }
 
 fn quoted(text: &str) -> String {
-    let end = text.char_indices().nth(QUOTED).map_or(text.len(), |(end, _)| end);
+    let end = text.char_indices().nth(QUOTED_CHARS_MAX).map_or(text.len(), |(end, _)| end);
     format!("\"{}{}\"", &text[..end], if end < text.len() { "…" } else { "" })
 }
 
@@ -136,8 +136,8 @@ impl Scalar {
             modifier.strip_suffix(')')?.split(',').map(|number| number.trim().parse().ok()).collect();
         let (length, precision) = (1..=MODIFIER_MAX.0, 1..=MODIFIER_MAX.1);
         match (scalar, &numbers?[..]) {
-            (Self::Varchar(_), [most]) if length.contains(most) => Some(Self::Varchar(Some(*most))),
-            (Self::Char(_), [most]) if length.contains(most) => Some(Self::Char(*most)),
+            (Self::Varchar(_), [max_length]) if length.contains(max_length) => Some(Self::Varchar(Some(*max_length))),
+            (Self::Char(_), [max_length]) if length.contains(max_length) => Some(Self::Char(*max_length)),
             (Self::Numeric(_), [digits]) if precision.contains(digits) => Some(Self::Numeric(Some((*digits, 0)))),
             (Self::Numeric(_), [digits, scale]) if precision.contains(digits) && scale <= digits => {
                 Some(Self::Numeric(Some((*digits, *scale))))
@@ -147,10 +147,10 @@ impl Scalar {
         }
     }
 
-    fn canonical(self, text: &str, is_key: bool) -> Result<Cow<'_, str>, Misfit> {
+    fn canonical(self, text: &str, is_key: bool) -> Result<Cow<'_, str>, ParseError> {
         Ok(match self {
             Self::Text | Self::Varchar(None) => text.into(),
-            Self::Varchar(Some(most)) => scalar::at_most(text, most)?.into(),
+            Self::Varchar(Some(max_length)) => scalar::at_most(text, max_length)?.into(),
             Self::Char(width) => scalar::padded(text, width)?.into(),
             Self::Bool => if scalar::boolean(text)? { "t" } else { "f" }.into(),
             Self::Bytea => scalar::print_bytea(&scalar::bytea(text)?).into(),
@@ -159,46 +159,46 @@ impl Scalar {
             Self::Int4 => integer(text.trim_ascii(), i32::MAX.into())?,
             Self::Int8 => integer(text.trim_ascii(), i64::MAX)?,
             Self::Float4 | Self::Float8 => {
-                let number = float::read(text, self == Self::Float4)?;
+                let number = float::parse(text, self == Self::Float4)?;
                 float::print(if is_key && number == 0.0 { 0.0 } else { number }, self == Self::Float4).into()
             }
             Self::Numeric(modifier) => decimal::canonical(text.trim_ascii(), modifier, is_key)?.into(),
-            Self::Date => with_order(calendar::print_date(calendar::date(text)?), is_key)?,
-            Self::Time => calendar::print_clock(calendar::time(text)?.0.unsigned_abs()).into(),
+            Self::Date => check_key_range(calendar::print_date(calendar::date(text)?), is_key)?,
+            Self::Time => calendar::print_time_of_day(calendar::time(text)?.0.unsigned_abs()).into(),
             Self::Timestamp | Self::TimestampTz => {
                 let has_zone = self == Self::TimestampTz;
-                let (moment, _) = calendar::timestamp(text, has_zone)?;
-                with_order(calendar::print_timestamp(moment, has_zone.then_some(0)), is_key)?
+                let (timestamp, _) = calendar::timestamp(text, has_zone)?;
+                check_key_range(calendar::print_timestamp(timestamp, has_zone.then_some(0)), is_key)?
             }
             Self::Interval => Interval::read(text)?.to_string().into(),
             Self::Json => {
-                serde_json::from_str::<&serde_json::value::RawValue>(text).map(|_| text).or(Err(Misfit::Syntax))?.into()
+                serde_json::from_str::<&serde_json::value::RawValue>(text).map(|_| text).or(Err(ParseError::Syntax))?.into()
             }
             Self::Jsonb => json::canonical(text, false, LOCAL_ROW_BYTES_MAX)?.into(),
         })
     }
 
-    fn canonical_array(self, text: &str) -> Result<String, Misfit> {
-        let (mut array, mut room) = (TextArray::read(text, ARRAY_ELEMENTS_MAX)?, LOCAL_ROW_BYTES_MAX);
+    fn canonical_array(self, text: &str) -> Result<String, ParseError> {
+        let (mut array, mut remaining) = (TextArray::parse(text, ARRAY_ELEMENTS_MAX)?, LOCAL_ROW_BYTES_MAX);
         for element in array.elements.iter_mut().flatten() {
             *element = self.canonical(element, false)?.into_owned();
-            room = room.checked_sub(element.len()).ok_or(Misfit::Length)?;
+            remaining = remaining.checked_sub(element.len()).ok_or(ParseError::Length)?;
         }
         Ok(array.print())
     }
 }
 
-fn integer(text: &str, most: i64) -> Result<Cow<'_, str>, Misfit> {
+fn integer(text: &str, max: i64) -> Result<Cow<'_, str>, ParseError> {
     let number =
-        Some(scalar::integer(text)?).filter(|number| (-most - 1..=most).contains(number)).ok_or(Misfit::Range)?;
-    let is_printed = !text.starts_with(['+', '0']) && !text.starts_with("-0");
-    Ok(if is_printed { text.into() } else { number.to_string().into() })
+        Some(scalar::integer(text)?).filter(|number| (-max - 1..=max).contains(number)).ok_or(ParseError::Range)?;
+    let is_canonical = !text.starts_with(['+', '0']) && !text.starts_with("-0");
+    Ok(if is_canonical { text.into() } else { number.to_string().into() })
 }
 
-/// In a key a moment lies in the years that [`sort_bytes::moment`] orders.
-fn with_order(printed: String, is_key: bool) -> Result<Cow<'static, str>, Misfit> {
+/// In a key, a date or timestamp must be within the years that [`sort_bytes::timestamp`] can order.
+fn check_key_range(printed: String, is_key: bool) -> Result<Cow<'static, str>, ParseError> {
     let is_outside = printed.ends_with("BC") || printed.find('-').is_some_and(|year_digits| year_digits > 4);
-    if is_key && is_outside { Err(Misfit::Range) } else { Ok(printed.into()) }
+    if is_key && is_outside { Err(ParseError::Range) } else { Ok(printed.into()) }
 }
 
 impl fmt::Display for ColumnType {

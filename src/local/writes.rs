@@ -1,6 +1,6 @@
-//! What a transaction has written, by table and in key order.
+//! A transaction's write set, by table and in key order.
 
-use super::Shape;
+use super::LocalLayout;
 use crate::limits::LOCAL_WRITE_OVERHEAD_BYTES;
 use crate::record::{LocalWrite, TableId};
 use byteview::ByteView;
@@ -13,45 +13,45 @@ use std::sync::Arc;
 pub struct Pending {
     pub row: ByteView,
     pub deletes: bool,
-    /// The last savepoint before it.
+    /// The last savepoint before this write.
     after: Savepoint,
 }
 
-/// A place among a transaction's writes. The default is their beginning.
+/// A point in a transaction's sequence of writes. The default is the start of the transaction.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Savepoint(u32);
 
 impl Pending {
-    /// What a reader sees.
+    /// Returns the row that a reader sees, or `None` for a delete.
     #[must_use]
-    pub fn shown(&self) -> Option<&ByteView> {
+    pub fn visible_row(&self) -> Option<&ByteView> {
         (!self.deletes).then_some(&self.row)
     }
 }
 
-/// A scan holds them as they were when it began.
+/// The writes to one table. Copy-on-write, so that a scan sees them as they were when it started.
 pub type TableWrites = Arc<BTreeMap<ByteView, Pending>>;
 
 #[derive(Clone, Debug)]
 struct Undo {
     after: Savepoint,
-    /// The place of the key's table.
-    place: usize,
+    /// The index of the key's table.
+    table_index: usize,
     key: ByteView,
     earlier: Option<Pending>,
 }
 
 #[derive(Clone, Debug, Default)]
 pub struct Writes {
-    tables: SmallVec<[(Arc<Shape>, TableWrites); 2]>,
+    tables: SmallVec<[(Arc<LocalLayout>, TableWrites); 2]>,
     bytes: usize,
     last_savepoint: Savepoint,
-    /// For each key's first write after a savepoint, oldest first.
+    /// An undo record for each key's first write after a savepoint, oldest first.
     undos: Vec<Undo>,
 }
 
 impl Writes {
-    /// What a write takes of the leader's memory.
+    /// Returns the bytes that a write takes in the leader's memory.
     #[must_use]
     pub fn bytes_of(write: &LocalWrite) -> usize {
         LOCAL_WRITE_OVERHEAD_BYTES + write.key.len() + write.row.len()
@@ -69,7 +69,7 @@ impl Writes {
 
     #[must_use]
     pub fn of(&self, table: TableId) -> Option<&TableWrites> {
-        self.tables.iter().find(|(shape, _)| shape.id() == table).map(|(_, writes)| writes)
+        self.tables.iter().find(|(layout, _)| layout.id() == table).map(|(_, writes)| writes)
     }
 
     #[must_use]
@@ -77,19 +77,19 @@ impl Writes {
         self.of(table)?.get(key)
     }
 
-    /// It takes the place of an earlier write of its key.
-    pub fn insert(&mut self, shape: &Arc<Shape>, write: LocalWrite) {
-        let place = self.tables.iter().position(|(known, _)| known.id() == shape.id()).unwrap_or(self.tables.len());
-        if place == self.tables.len() {
-            self.tables.push((Arc::clone(shape), TableWrites::default()));
+    /// Adds a write, replacing any earlier write of the same key.
+    pub fn insert(&mut self, layout: &Arc<LocalLayout>, write: LocalWrite) {
+        let table_index = self.tables.iter().position(|(known, _)| known.id() == layout.id()).unwrap_or(self.tables.len());
+        if table_index == self.tables.len() {
+            self.tables.push((Arc::clone(layout), TableWrites::default()));
         }
         let (bytes, row_bytes) = (Self::bytes_of(&write), write.row.len());
         let (key, after) = (write.key, self.last_savepoint);
-        let pending = Pending { row: write.row, deletes: write.deletes, after };
-        self.bytes = match Arc::make_mut(&mut self.tables[place].1).insert(key.clone(), pending) {
+        let pending = Pending { row: write.row, deletes: write.is_delete, after };
+        self.bytes = match Arc::make_mut(&mut self.tables[table_index].1).insert(key.clone(), pending) {
             Some(earlier) if earlier.after == after => self.bytes + row_bytes - earlier.row.len(),
             earlier => {
-                self.undos.extend((after > Savepoint::default()).then_some(Undo { after, place, key, earlier }));
+                self.undos.extend((after > Savepoint::default()).then_some(Undo { after, table_index, key, earlier }));
                 self.bytes + bytes
             }
         };
@@ -100,35 +100,35 @@ impl Writes {
         self.last_savepoint
     }
 
-    /// Takes back what was written after a savepoint.
+    /// Undoes the writes made after a savepoint.
     pub fn roll_back_to(&mut self, savepoint: Savepoint) {
         if savepoint == Savepoint::default() {
             *self = Self { last_savepoint: self.last_savepoint, ..Self::default() };
         }
-        while let Some(Undo { place, key, earlier, .. }) = self.undos.pop_if(|undo| undo.after >= savepoint) {
+        while let Some(Undo { table_index: place, key, earlier, .. }) = self.undos.pop_if(|undo| undo.after >= savepoint) {
             let (writes, key_bytes) = (Arc::make_mut(&mut self.tables[place].1), key.len());
-            let gone = match earlier {
+            let removed = match earlier {
                 Some(earlier) => writes.insert(key, earlier),
                 None => writes.remove(&key),
             };
-            self.bytes -= gone.map_or(0, |gone| LOCAL_WRITE_OVERHEAD_BYTES + key_bytes + gone.row.len());
+            self.bytes -= removed.map_or(0, |gone| LOCAL_WRITE_OVERHEAD_BYTES + key_bytes + gone.row.len());
         }
-        // Tables stand in the order of their first writes.
+        // Tables are ordered by their first write, so the empty ones are at the end.
         self.tables.truncate(self.tables.iter().take_while(|(_, writes)| !writes.is_empty()).count());
     }
 
-    pub fn tables(&self) -> impl Iterator<Item = &Arc<Shape>> {
-        self.tables.iter().map(|(shape, _)| shape)
+    pub fn tables(&self) -> impl Iterator<Item = &Arc<LocalLayout>> {
+        self.tables.iter().map(|(layout, _)| layout)
     }
 
     pub fn iter(&self) -> impl Iterator<Item = LocalWrite> + Send + '_ {
-        self.tables.iter().flat_map(|(shape, writes)| {
-            let table = shape.id();
+        self.tables.iter().flat_map(|(layout, writes)| {
+            let table = layout.id();
             writes.iter().map(move |(key, Pending { row, deletes, .. })| LocalWrite {
                 table,
                 key: key.clone(),
                 row: row.clone(),
-                deletes: *deletes,
+                is_delete: *deletes,
             })
         })
     }

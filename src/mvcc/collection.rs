@@ -1,43 +1,38 @@
-//! Collection: which versions nobody can see any more.
+//! Garbage collection: which versions no reader can see any more.
 
-use super::visibility::{Stamp, Truncations, VersionFate};
+use super::visibility::{VersionMeta, Truncations, VersionStatus};
 use crate::coordinator::ReadPoint;
 use crate::planted::{Bug, planted};
 use crate::record::{HybridTime, TableId};
 
-/// Which versions of one key may be dropped, by index, given that every reader's position and time lie at or above
-/// `horizon`'s and that nothing will be committed at or below its time any more. `chain` holds the key's versions,
-/// newest time first; the newest `keep_versions` of them stay in any case, unless the key is gone.
+/// Returns the indexes of the versions of one key that may be dropped, given that every reader's position and time are at or after those of `horizon`, and that nothing more will commit at or before its time. `chain` contains the key's versions, newest first; the newest `keep_versions` of them are always retained, unless the key is deleted.
 ///
-/// What lies below the newest version that every reader sees is seen by none. If that version is a delete, or removed
-/// by a truncation that every reader sees, the key is gone: the version says no more than its absence does, and goes
-/// with everything below it. (So a truncation is forgotten once the sweep has been past all that it removed.) What a copy
-/// replaced goes in any case: it is no older version of the row, it has never been.
+/// No reader sees anything older than the newest version that every reader sees. If that version is a delete, or was removed by a truncation that every reader sees, the key is deleted: the version is equivalent to its absence, and is dropped with everything older. (So a truncation can be discarded once the sweep has passed everything that it removed.) Versions that a copy replaced are always dropped: they are not older versions of the row, but are treated as never having existed.
 #[must_use]
 pub fn collectable(
     table: TableId,
-    chain: &[Stamp],
+    chain: &[VersionMeta],
     horizon: ReadPoint,
     keep_versions: usize,
     truncations: &Truncations,
 ) -> Vec<usize> {
     let replaced = |index: &usize| truncations.is_replaced(table, &chain[*index], horizon);
-    let (mut dropped, kept): (Vec<usize>, Vec<usize>) = (0..chain.len()).partition(replaced);
-    let stamps = || kept.iter().map(|&index| &chain[index]);
-    let fate = |stamp: &Stamp| truncations.fate(table, stamp, horizon);
-    let everyone_sees = |s: &Stamp| s.time <= horizon.time && s.position <= horizon.position;
-    // What is not shown yet settles nothing, and may be shown.
+    let (mut dropped, remaining): (Vec<usize>, Vec<usize>) = (0..chain.len()).partition(replaced);
+    let versions = || remaining.iter().map(|&index| &chain[index]);
+    let status = |version: &VersionMeta| truncations.status(table, version, horizon);
+    let is_visible_to_all = |s: &VersionMeta| s.time <= horizon.time && s.position <= horizon.position;
+    // A version that is not visible yet makes no other version obsolete, and may still become visible.
     let settled: Option<HybridTime> =
-        stamps().find(|s| everyone_sees(s) && fate(s) != VersionFate::Superseded).map(|s| s.time);
-    let place = |from: &dyn Fn(&Stamp) -> bool| stamps().position(from).unwrap_or(kept.len());
-    let first = settled.map_or(kept.len(), |settled| {
-        // Every version of the transaction at that time, seen by everyone and dead: then the key is gone for everyone.
-        let mut of_settled = stamps().filter(|s| s.time == settled);
-        let gone = of_settled.all(|s| everyone_sees(s) && (s.deleted || fate(s) != VersionFate::Counts));
-        if gone { place(&|s| s.time <= settled) } else { place(&|s| s.time < settled).max(keep_versions) }
+        versions().find(|s| is_visible_to_all(s) && status(s) != VersionStatus::Superseded).map(|s| s.time);
+    let index_of = |from: &dyn Fn(&VersionMeta) -> bool| versions().position(from).unwrap_or(remaining.len());
+    let first = settled.map_or(remaining.len(), |settled| {
+        // If every version of the transaction at that time is visible to all readers and dead, the key is deleted for all of them.
+        let mut of_settled = versions().filter(|s| s.time == settled);
+        let is_deleted = of_settled.all(|s| is_visible_to_all(s) && (s.deleted || status(s) != VersionStatus::Valid));
+        if is_deleted { index_of(&|s| s.time <= settled) } else { index_of(&|s| s.time < settled).max(keep_versions) }
     });
     let first = if planted(Bug::CollectsTooMuch) { first.min(1) } else { first };
-    dropped.extend(kept.iter().skip(first));
+    dropped.extend(remaining.iter().skip(first));
     dropped.sort_unstable();
     dropped
 }
@@ -46,7 +41,7 @@ pub fn collectable(
 mod tests {
     use super::super::{Chain, KeyEvent, Offer, SwitchAt, Truncation, history};
     use super::*;
-    use crate::record::{LogPosition, Seen, SourceTabletId};
+    use crate::record::{LogPosition, XidSnapshot, SourceTabletId};
     use proptest::prelude::*;
     use std::sync::Arc;
 
@@ -54,9 +49,9 @@ mod tests {
 
     #[derive(Clone, Debug)]
     struct World {
-        chain: Vec<Stamp>,
+        chain: Vec<VersionMeta>,
         truncations: Vec<(SourceTabletId, Truncation)>,
-        /// Copies that are shown, one a stream at most.
+        /// Switches to visible copies, at most one per stream.
         switches: Vec<(SourceTabletId, SwitchAt)>,
     }
 
@@ -72,30 +67,30 @@ mod tests {
             known
         }
 
-        /// The rules said once more, in the slowest way: what a read point shows, as an index of the chain.
-        fn shown(&self, at: ReadPoint) -> Option<usize> {
+        /// A naive reimplementation of the rules: returns the chain index of the version visible at a read point.
+        fn visible(&self, at: ReadPoint) -> Option<usize> {
             let seen = |time, position| time <= at.time && position <= at.position;
-            let hit = |s: &Stamp| {
+            let is_truncated = |s: &VersionMeta| {
                 self.truncations
                     .iter()
                     .any(|(stream, t)| *stream == s.stream && t.time > s.time && seen(t.time, t.position))
             };
-            // A copied row is seen where its copy is shown, and then nothing of its stream's that is older.
-            let counts = |s: &Stamp| {
-                let shown = self.switches.iter().find(|(stream, of)| *stream == s.stream && seen(of.time, of.position));
-                match shown.and_then(|(_, switch)| switch.base) {
+            // A copied row is valid once its copy is visible, and then no older version from its stream is.
+            let is_valid = |s: &VersionMeta| {
+                let visible_switch = self.switches.iter().find(|(stream, of)| *stream == s.stream && seen(of.time, of.position));
+                match visible_switch.and_then(|(_, switch)| switch.base) {
                     Some(base) if s.position > LogPosition(0) => s.time > base,
                     Some(base) => s.time == base,
                     None => s.position > LogPosition(0),
                 }
             };
-            let counting: Vec<usize> = (0..self.chain.len())
-                .filter(|&i| seen(self.chain[i].time, self.chain[i].position) && counts(&self.chain[i]))
+            let valid: Vec<usize> = (0..self.chain.len())
+                .filter(|&i| seen(self.chain[i].time, self.chain[i].position) && is_valid(&self.chain[i]))
                 .collect();
-            let newest = counting.iter().map(|&i| self.chain[i].time).max()?;
-            counting
+            let newest = valid.iter().map(|&i| self.chain[i].time).max()?;
+            valid
                 .into_iter()
-                .filter(|&i| self.chain[i].time == newest && !self.chain[i].deleted && !hit(&self.chain[i]))
+                .filter(|&i| self.chain[i].time == newest && !self.chain[i].deleted && !is_truncated(&self.chain[i]))
                 .min_by_key(|&i| self.chain[i].stream)
         }
 
@@ -103,14 +98,14 @@ mod tests {
             let known = self.known();
             let mut chain = Chain::new(TABLE, at, &known);
             let mut best = None;
-            for (index, stamp) in self.chain.iter().enumerate() {
-                match chain.offer(stamp) {
+            for (index, version) in self.chain.iter().enumerate() {
+                match chain.offer(version) {
                     Offer::Best => best = Some(index),
-                    Offer::Passed => {}
-                    Offer::Settled => break,
+                    Offer::Skipped => {}
+                    Offer::Done => break,
                 }
             }
-            best.filter(|_| chain.shows_row())
+            best.filter(|_| chain.has_row())
         }
     }
 
@@ -119,25 +114,25 @@ mod tests {
     }
 
     prop_compose! {
-        // Rows of copies stand at times 1 and 2, at position 0; commits lie above.
+        // Copied rows have times 1 and 2, and position 0; commits are later.
         fn worlds()(
             stamps in prop::collection::vec((1..12_u64, 1..9_u64, 0..3_u32, prop::bool::ANY), 0..12),
             truncations in prop::collection::vec((3..12_u64, 1..9_u64, 0..3_u32), 0..4),
             switches in prop::collection::btree_map(0..3_u32, (3..12_u64, 1..9_u64, 1..3_u64), 0..3),
         ) -> World {
             let at = |time: u64, position: u64| LogPosition(if time <= 2 { 0 } else { position });
-            let mut chain: Vec<Stamp> = stamps.into_iter().map(|(time, position, stream, deleted)| Stamp {
+            let mut chain: Vec<VersionMeta> = stamps.into_iter().map(|(time, position, stream, deleted)| VersionMeta {
                 time: HybridTime::from_u64(time),
                 position: at(time, position),
                 stream: SourceTabletId(stream),
                 deleted: deleted && time > 2,
-                number: 0,
+                xid: 0,
             }).collect();
             chain.sort_by_key(|s| (std::cmp::Reverse(s.time), s.stream));
             chain.dedup_by_key(|s| (s.time, s.stream));
             let truncations = truncations.into_iter().map(|(time, position, stream)| {
                 let (time, position) = (HybridTime::from_u64(time), LogPosition(position));
-                (SourceTabletId(stream), Truncation { time, position, number: 0 })
+                (SourceTabletId(stream), Truncation { time, position, xid: 0 })
             }).collect();
             let switches = switches.into_iter().map(|(stream, (time, position, base))| {
                 let (time, base) = (HybridTime::from_u64(time), Some(HybridTime::from_u64(base)));
@@ -149,15 +144,15 @@ mod tests {
 
     #[test]
     fn a_removed_row_does_not_hide_another_streams_row_of_the_same_time() {
-        let [first, second] = [0, 1].map(|stream| Stamp {
+        let [first, second] = [0, 1].map(|stream| VersionMeta {
             time: HybridTime::from_u64(2),
             position: LogPosition(1),
             stream: SourceTabletId(stream),
             deleted: false,
-            number: 0,
+            xid: 0,
         });
         let mut truncations = Truncations::default();
-        let truncation = Truncation { time: HybridTime::from_u64(3), position: LogPosition(1), number: 0 };
+        let truncation = Truncation { time: HybridTime::from_u64(3), position: LogPosition(1), xid: 0 };
         truncations.insert(TABLE, first.stream, truncation);
         let events = history(TABLE, &[first, second], point(1, 3), &truncations);
         assert_eq!(events.first(), Some(&KeyEvent::Version(1)));
@@ -167,7 +162,7 @@ mod tests {
         #[test]
         fn a_chain_shows_what_the_rules_say(world in worlds(), position in 0..10_u64, time in 0..13_u64) {
             let at = point(position, time);
-            prop_assert_eq!(world.picked(at), world.shown(at));
+            prop_assert_eq!(world.picked(at), world.visible(at));
         }
 
         #[test]
@@ -178,8 +173,8 @@ mod tests {
                 Some(KeyEvent::Version(index)) if !world.chain[*index].deleted => Some(*index),
                 _ => None,
             };
-            // With two streams in one transaction, one of which truncated its row, any live one may stand for it.
-            if let Some(shown) = world.shown(at) {
+            // If two streams wrote in one transaction and one of them truncated its row, any live version may represent it.
+            if let Some(shown) = world.visible(at) {
                 let head = head.expect("a shown row heads its history");
                 prop_assert_eq!(world.chain[head].time, world.chain[shown].time);
             }
@@ -189,37 +184,37 @@ mod tests {
         fn collection_changes_no_read_at_or_above_the_horizon(
             world in worlds(), horizon in (0..10_u64, 2..13_u64), above in (0..6_u64, 0..6_u64), keep in 0..4_usize,
         ) {
-            // Nothing is committed at or below the horizon's time any more: all of that has been decided below it.
+            // Nothing commits at or before the horizon's time any more: all such commits were decided before the horizon.
             let horizon_point = point(horizon.0, horizon.1);
             let mut world = world;
             for stamp in &mut world.chain {
                 if stamp.time <= horizon_point.time { stamp.position = stamp.position.min(horizon_point.position); }
             }
             let dropped = collectable(TABLE, &world.chain, horizon_point, keep, &world.known());
-            if world.truncations.is_empty() && world.shown(horizon_point).is_some() {
+            if world.truncations.is_empty() && world.visible(horizon_point).is_some() {
                 let is_replaced = |index: usize| world.known().is_replaced(TABLE, &world.chain[index], horizon_point);
                 prop_assert!(dropped.iter().all(|&index| index >= keep || is_replaced(index)));
             }
             let at = point(horizon.0 + above.0, horizon.1 + above.1);
-            let before = world.shown(at).map(|index| world.chain[index]);
+            let before = world.visible(at).map(|index| world.chain[index]);
             let mut index = 0;
             let mut after = world.clone();
             after.chain.retain(|_| { index += 1; !dropped.contains(&(index - 1)) });
-            prop_assert_eq!(before, after.shown(at).map(|index| after.chain[index]));
+            prop_assert_eq!(before, after.visible(at).map(|index| after.chain[index]));
         }
     }
 
     #[test]
     fn what_a_copy_replaced_is_collected_once_every_reader_sees_the_copy() {
-        let stamp = |time, position| Stamp {
+        let version = |time, position| VersionMeta {
             time: HybridTime::from_u64(time),
             position: LogPosition(position),
             stream: SourceTabletId(1),
             deleted: false,
-            number: 0,
+            xid: 0,
         };
-        // Above the base, at it, an attempt that was cut off, and what was shown before.
-        let chain = [stamp(30, 30), stamp(20, 0), stamp(15, 0), stamp(10, 10)];
+        // After the base, at the base, an interrupted attempt, and the previously visible version.
+        let chain = [version(30, 30), version(20, 0), version(15, 0), version(10, 10)];
         let mut truncations = Truncations::default();
         let switch = |position, time, base: Option<u64>| SwitchAt {
             position: LogPosition(position),
@@ -227,7 +222,7 @@ mod tests {
             base: base.map(HybridTime::from_u64),
         };
         truncations.switch(TABLE, SourceTabletId(1), switch(40, 40, Some(20)));
-        let collected = |chain: &[Stamp], at, truncations: &Truncations| {
+        let collected = |chain: &[VersionMeta], at, truncations: &Truncations| {
             let mut dropped = collectable(TABLE, chain, at, 9, truncations);
             dropped.sort_unstable();
             dropped
@@ -235,62 +230,62 @@ mod tests {
         assert_eq!(collected(&chain, point(39, 39), &truncations), [0_usize; 0], "it may still be shown");
         assert_eq!(collected(&chain, point(40, 40), &truncations), [2, 3]);
         truncations.switch(TABLE, SourceTabletId(1), switch(50, 50, None));
-        // What comes after it was hidden is seen once a copy is shown.
-        let chain = [&[stamp(60, 60), stamp(55, 0)], &chain[..]].concat();
+        // Writes that arrive after the part was hidden are visible once a copy is.
+        let chain = [&[version(60, 60), version(55, 0)], &chain[..]].concat();
         assert_eq!(collected(&chain, point(70, 70), &truncations), [2, 3, 4, 5]);
         truncations.switch(TABLE, SourceTabletId(1), switch(65, 65, Some(55)));
         assert_eq!(history(TABLE, &chain, point(70, 70), &truncations), [KeyEvent::Version(0), KeyEvent::Version(1)]);
     }
 
-    /// The copy's snapshot sees transactions 5 and 6, which were decided above its base, and not 7.
+    /// The copy's snapshot sees transactions 5 and 6, which were decided after its base, but not 7.
     #[test]
-    fn what_a_copy_has_already_does_not_count_above_it() {
-        let stamp = |time, position, number, deleted| Stamp {
+    fn writes_already_in_a_copy_are_ignored_after_its_base() {
+        let version = |time, position, xid, deleted| VersionMeta {
             time: HybridTime::from_u64(time),
             position: LogPosition(position),
             stream: SourceTabletId(1),
             deleted,
-            number,
+            xid,
         };
         let mut truncations = Truncations::default();
-        let seen = Seen { ended_below: 7, begun_below: 8, running: vec![7] };
-        truncations.sees(TABLE, SourceTabletId(1), HybridTime::from_u64(20), Arc::new(seen));
+        let snapshot = XidSnapshot { xmin: 7, xmax: 8, running: vec![7] };
+        truncations.insert_snapshot(TABLE, SourceTabletId(1), HybridTime::from_u64(20), Arc::new(snapshot));
         let base = Some(HybridTime::from_u64(20));
-        let shown = SwitchAt { position: LogPosition(40), time: HybridTime::from_u64(40), base };
-        truncations.switch(TABLE, SourceTabletId(1), shown);
-        let emptied =
-            |time, number| Truncation { time: HybridTime::from_u64(time), position: LogPosition(time), number };
-        truncations.insert(TABLE, SourceTabletId(1), emptied(25, 6));
-        let world = |chain: &[Stamp]| {
+        let visible = SwitchAt { position: LogPosition(40), time: HybridTime::from_u64(40), base };
+        truncations.switch(TABLE, SourceTabletId(1), visible);
+        let truncation =
+            |time, xid| Truncation { time: HybridTime::from_u64(time), position: LogPosition(time), xid };
+        truncations.insert(TABLE, SourceTabletId(1), truncation(25, 6));
+        let world = |chain: &[VersionMeta]| {
             let events = history(TABLE, chain, point(90, 90), &truncations);
             (events, collectable(TABLE, chain, point(90, 90), 9, &truncations))
         };
-        let copied = stamp(20, 0, 0, false);
-        let deleted = [stamp(30, 30, 5, true), copied];
+        let copied = version(20, 0, 0, false);
+        let deleted = [version(30, 30, 5, true), copied];
         assert_eq!(world(&deleted), (vec![KeyEvent::Version(1)], vec![0]));
-        let goes_on = [stamp(50, 50, 5, false), stamp(31, 31, 7, false), stamp(30, 30, 6, true), copied];
+        let continued = [version(50, 50, 5, false), version(31, 31, 7, false), version(30, 30, 6, true), copied];
         let events = vec![KeyEvent::Version(0), KeyEvent::Version(1), KeyEvent::Version(3)];
         assert_eq!(
-            world(&goes_on),
+            world(&continued),
             (events, vec![2]),
             "a number says nothing about what came after the copy was shown"
         );
-        truncations.insert(TABLE, SourceTabletId(1), emptied(32, 7));
-        assert_eq!(truncations.fate(TABLE, &copied, point(90, 90)), VersionFate::Removed(emptied(32, 7)));
+        truncations.insert(TABLE, SourceTabletId(1), truncation(32, 7));
+        assert_eq!(truncations.status(TABLE, &copied, point(90, 90)), VersionStatus::Removed(truncation(32, 7)));
     }
 
     #[test]
     fn a_removed_row_does_not_uncover_another_streams_older_one() {
-        let stamp = |time, stream| Stamp {
+        let version = |time, stream| VersionMeta {
             time: HybridTime::from_u64(time),
             position: LogPosition(time),
             stream: SourceTabletId(stream),
             deleted: false,
-            number: 0,
+            xid: 0,
         };
-        let truncation = Truncation { time: HybridTime::from_u64(30), position: LogPosition(30), number: 0 };
+        let truncation = Truncation { time: HybridTime::from_u64(30), position: LogPosition(30), xid: 0 };
         let truncations = vec![(SourceTabletId(2), truncation)];
-        let world = World { chain: vec![stamp(20, 2), stamp(10, 1)], truncations, switches: Vec::new() };
+        let world = World { chain: vec![version(20, 2), version(10, 1)], truncations, switches: Vec::new() };
         assert_eq!(world.picked(point(29, 29)), Some(0));
         assert_eq!(world.picked(point(30, 30)), None);
         let events = history(TABLE, &world.chain, point(30, 30), &world.known());

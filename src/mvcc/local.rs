@@ -1,49 +1,46 @@
-//! Which versions of a table of one's own may go.
+//! Which versions of a local table may be garbage-collected.
 //!
-//! There, times rise with the log's positions and a key has one writer at a time, so a snapshot is a time. A version is **due** once
-//! `max_versions` newer ones stand before it, or once it was replaced twice the longest transaction ago. It goes when it is due and
-//! no snapshot or copy needs it.
+//! In a local table, times increase with log positions and a key has one writer at a time, so a snapshot is just a time. A version is **due** once `max_versions` newer ones exist, or once twice the maximum transaction duration has passed since it was replaced. It is collected when it is due and no snapshot or copy needs it.
 
 use crate::planted::{Bug, planted};
 use crate::record::HybridTime;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LocalRetention {
-    /// The oldest time that somebody reads.
+    /// The oldest time that any reader uses.
     pub pinned: HybridTime,
-    /// What was replaced up to here is due.
+    /// Versions replaced at or before this time are due.
     pub aged: HybridTime,
     pub max_versions: usize,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum LocalFate {
-    /// The row as it is now.
+pub enum LocalVersionStatus {
+    /// The current version of the row.
     Current,
     /// Not due yet.
     Recent,
     Pinned,
-    Goes,
+    Collectable,
 }
 
 impl LocalRetention {
-    /// No row is read below this time.
+    /// Returns the time before which no row is read.
     #[must_use]
     pub fn floor(&self) -> HybridTime {
         self.aged.min(self.pinned)
     }
 
-    /// The fate of a version with so many `newer` ones. `ended` is when it was replaced; for a newest delete, when that happened. If
-    /// one goes, all older ones do.
+    /// Returns the status of a version that has `newer` newer versions. `ended` is when it was replaced or, if it is the newest version and a delete, when that happened. If a version is collectable, so are all older ones.
     #[must_use]
-    pub fn fate(&self, newer: usize, ended: Option<HybridTime>) -> LocalFate {
-        let Some(ended) = ended else { return LocalFate::Current };
+    pub fn status(&self, newer: usize, ended: Option<HybridTime>) -> LocalVersionStatus {
+        let Some(ended) = ended else { return LocalVersionStatus::Current };
         if newer < self.max_versions.max(1) && ended > self.aged {
-            LocalFate::Recent
+            LocalVersionStatus::Recent
         } else if ended > self.pinned && !planted(Bug::SnapshotCollected) {
-            LocalFate::Pinned
+            LocalVersionStatus::Pinned
         } else {
-            LocalFate::Goes
+            LocalVersionStatus::Collectable
         }
     }
 }

@@ -1,14 +1,14 @@
-//! Which version of a key a read point shows: within one transaction, after a truncation, after a switch.
+//! Which version of a key is visible at a read point: within one transaction, after a truncation, and after a switch.
 
 use crate::coordinator::ReadPoint;
 use crate::planted::{Bug, planted};
-use crate::record::{HybridTime, LogPosition, Seen, SourceTabletId, TableId};
+use crate::record::{HybridTime, LogPosition, XidSnapshot, SourceTabletId, TableId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// A version without its key and row.
+/// A version's metadata, without its key and row.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Stamp {
+pub struct VersionMeta {
     /// The commit's hybrid time; for a copied row the base of its copy.
     pub time: HybridTime,
     /// The decision's log position; 0 for a copied row.
@@ -17,50 +17,50 @@ pub struct Stamp {
     pub stream: SourceTabletId,
     /// Whether it is a delete.
     pub deleted: bool,
-    /// What its server calls the transaction, where a copy may have it already; else 0.
-    pub number: u32,
+    /// The transaction's xid on its server, if a copy may already contain it; otherwise 0.
+    pub xid: u32,
 }
 
-impl Stamp {
-    /// Whether it is a row of the copy with this base, or lies above it.
+impl VersionMeta {
+    /// Whether this is a row of the copy with this base, or a write on top of it.
     #[must_use]
-    pub fn is_of_copy(&self, base: HybridTime) -> bool {
+    pub fn is_in_or_after_copy(&self, base: HybridTime) -> bool {
         if self.position > LogPosition(0) {
-            // What committed at a source's very time stands in its copied row's place.
+            // A write that committed exactly at the copy's source time takes the place of its copied row.
             return self.time >= base && !planted(Bug::CopiedRowsAlone);
         }
         self.time == base || (planted(Bug::OldCopyStays) && self.time < base)
     }
 }
 
-/// Where a stream emptied a table.
+/// The point at which a stream truncated a table.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Truncation {
-    /// Versions of that stream below this time are concerned, those at it are not.
+    /// Versions from that stream before this time are affected; those at this time are not.
     pub time: HybridTime,
     /// The decision's log position.
     pub position: LogPosition,
-    /// As [`Stamp::number`].
-    pub number: u32,
+    /// See [`VersionMeta::xid`].
+    pub xid: u32,
 }
 
-/// From a place and time on, which of a stream's versions of a table count (see [`crate::coordinator::TableSwitch`]).
+/// Sets which of a stream's versions of a table are valid from a position and time on (see [`crate::coordinator::TableSwitch`]).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SwitchAt {
     pub position: LogPosition,
     pub time: HybridTime,
-    /// The base of the copy that is shown: its rows, and what lies above it. `None`: nothing.
+    /// The base of the visible copy: its rows and later writes are valid. `None` means that nothing is.
     pub base: Option<HybridTime>,
 }
 
 impl SwitchAt {
-    fn counts(&self, stamp: &Stamp) -> bool {
-        self.base.is_some_and(|base| stamp.is_of_copy(base))
+    fn admits(&self, version: &VersionMeta) -> bool {
+        self.base.is_some_and(|base| version.is_in_or_after_copy(base))
     }
 
-    /// What lies below counts no more, whichever switch follows: bases rise above every switch before them.
+    /// Returns the time before which versions are invalid, whichever switch follows: a new base is after every earlier switch.
     #[must_use]
-    pub fn below(&self) -> HybridTime {
+    pub fn cutoff(&self) -> HybridTime {
         self.base.unwrap_or(self.time)
     }
 }
@@ -69,13 +69,13 @@ fn sees(at: ReadPoint, time: HybridTime, position: LogPosition) -> bool {
     time <= at.time && (position <= at.position || planted(Bug::ReadIgnoresPosition))
 }
 
-/// What truncations make of a version.
+/// The effect of truncations and switches on a version.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum VersionFate {
-    Counts,
-    /// Removed by this truncation, the first above it.
+pub enum VersionStatus {
+    Valid,
+    /// Removed by this truncation, the first one after it.
     Removed(Truncation),
-    /// Replaced by a newer copy, or not shown yet, or no longer: as if it had never been.
+    /// Replaced by a newer copy, not yet visible, or hidden: treated as if it had never existed.
     Superseded,
 }
 
@@ -83,18 +83,18 @@ pub enum VersionFate {
 #[derive(Clone, Default, Debug, PartialEq, Eq)]
 pub struct Truncations {
     by_origin: BTreeMap<(TableId, SourceTabletId), Vec<Truncation>>,
-    /// Rising in position and time.
+    /// In ascending order of position and time.
     switches: BTreeMap<(TableId, SourceTabletId), Vec<SwitchAt>>,
-    /// What the snapshots of copies see, by their bases. It counts for versions that have a number.
-    seen: BTreeMap<(TableId, SourceTabletId, HybridTime), Arc<Seen>>,
+    /// The xid snapshots of copies, by base. They apply to versions that have an xid.
+    snapshots: BTreeMap<(TableId, SourceTabletId, HybridTime), Arc<XidSnapshot>>,
 }
 
 impl Truncations {
-    /// Adds one; adding it again changes nothing.
+    /// Adds a truncation. Idempotent.
     pub fn insert(&mut self, table: TableId, stream: SourceTabletId, truncation: Truncation) {
         let of_origin = self.by_origin.entry((table, stream)).or_default();
-        if let Err(place) = of_origin.binary_search(&truncation) {
-            of_origin.insert(place, truncation);
+        if let Err(index) = of_origin.binary_search(&truncation) {
+            of_origin.insert(index, truncation);
         }
     }
 
@@ -107,49 +107,49 @@ impl Truncations {
         }
     }
 
-    /// The first one above a time, of a stream's part of a table.
+    /// Returns the first truncation of a stream's part of a table after `time`.
     #[must_use]
-    pub fn first_above(&self, table: TableId, stream: SourceTabletId, time: HybridTime) -> Option<&Truncation> {
+    pub fn first_after(&self, table: TableId, stream: SourceTabletId, time: HybridTime) -> Option<&Truncation> {
         let of_origin = self.by_origin.get(&(table, stream))?;
         of_origin.get(of_origin.partition_point(|truncation| truncation.time <= time))
     }
 
-    /// Whether there is none.
+    /// Whether there are no truncations.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.by_origin.is_empty()
     }
 
-    /// Every one, by table and stream, times rising.
+    /// Returns every truncation, by table and stream, oldest first.
     pub fn iter(&self) -> impl Iterator<Item = (TableId, SourceTabletId, Truncation)> + '_ {
         self.by_origin.iter().flat_map(|(&(table, stream), all)| all.iter().map(move |t| (table, stream, *t)))
     }
 
-    /// Adds a switch; adding it again changes nothing.
+    /// Adds a switch. Idempotent.
     pub fn switch(&mut self, table: TableId, stream: SourceTabletId, switch: SwitchAt) {
         let switches = self.switches.entry((table, stream)).or_default();
-        let place = switches.partition_point(|known| (known.position, known.time) < (switch.position, switch.time));
-        match switches.get_mut(place).filter(|known| (known.position, known.time) == (switch.position, switch.time)) {
+        let index = switches.partition_point(|known| (known.position, known.time) < (switch.position, switch.time));
+        match switches.get_mut(index).filter(|known| (known.position, known.time) == (switch.position, switch.time)) {
             Some(known) => *known = switch,
-            None => switches.insert(place, switch),
+            None => switches.insert(index, switch),
         }
     }
 
-    /// Every switch, by table and stream, oldest first.
+    /// Returns every switch, by table and stream, oldest first.
     pub fn switches(&self) -> impl Iterator<Item = (TableId, SourceTabletId, SwitchAt)> + '_ {
         self.switches
             .iter()
             .flat_map(|(&(table, stream), switches)| switches.iter().map(move |switch| (table, stream, *switch)))
     }
 
-    /// Whether it is known that what is seen of the table changes at this place and time, or at a later one.
+    /// Whether a switch of the table part is known at or after this position and time.
     #[must_use]
     pub fn has_switched(&self, table: TableId, stream: SourceTabletId, at: (LogPosition, HybridTime)) -> bool {
         let last = self.switches.get(&(table, stream)).and_then(|switches| switches.last());
         last.is_some_and(|switch| (switch.position, switch.time) >= at)
     }
 
-    /// Whether what is seen of the table changed after this time, at or below this place in the log.
+    /// Whether the table part has a switch after `time`, at or before log position `through`.
     #[must_use]
     pub fn switched_since(
         &self,
@@ -162,9 +162,9 @@ impl Truncations {
         switches.iter().any(|switch| switch.position <= through && time < switch.time)
     }
 
-    /// Whether a reader sees every truncation and switch of a table.
+    /// Whether a reader at `at` sees every truncation and switch of a table.
     #[must_use]
-    pub fn are_all_seen(&self, table: TableId, at: ReadPoint) -> bool {
+    pub fn are_all_visible(&self, table: TableId, at: ReadPoint) -> bool {
         let parts = (table, SourceTabletId(0))..=(table, SourceTabletId(u32::MAX));
         let mut truncations = self.by_origin.range(parts.clone()).flat_map(|(_, all)| all);
         let mut switches = self.switches.range(parts).flat_map(|(_, all)| all);
@@ -172,54 +172,53 @@ impl Truncations {
             && switches.all(|switch| sees(at, switch.time, switch.position))
     }
 
-    /// The last switch that a reader sees.
+    /// Returns the last switch that a reader sees.
     fn switch_at(&self, table: TableId, stream: SourceTabletId, at: ReadPoint) -> Option<&SwitchAt> {
         let switches = self.switches.get(&(table, stream))?;
         switches.iter().rev().find(|switch| sees(at, switch.time, switch.position))
     }
 
-    /// The snapshot of the copy with this base sees these transactions: what they wrote does not count above it.
-    pub fn sees(&mut self, table: TableId, stream: SourceTabletId, base: HybridTime, seen: Arc<Seen>) {
-        self.seen.insert((table, stream, base), seen);
+    /// Records the snapshot of the copy with this base. Writes of the transactions that it sees are ignored on top of the copy.
+    pub fn insert_snapshot(&mut self, table: TableId, stream: SourceTabletId, base: HybridTime, snapshot: Arc<XidSnapshot>) {
+        self.snapshots.insert((table, stream, base), snapshot);
     }
 
-    /// Forgets what the snapshots of copies see that have a base below this time, and that were never shown; answers their
-    /// bases. None of them may be on its way any more.
-    pub fn forget_seen(&mut self, table: TableId, stream: SourceTabletId, below: HybridTime) -> Vec<HybridTime> {
+    /// Removes the snapshots of copies that have a base before `before` and never became visible, and returns their bases. None of those copies may still be in progress.
+    pub fn remove_unused_snapshots(&mut self, table: TableId, stream: SourceTabletId, before: HybridTime) -> Vec<HybridTime> {
         let switches = self.switches.get(&(table, stream)).map_or(&[][..], Vec::as_slice);
-        let of_part = (table, stream, HybridTime::MIN)..(table, stream, below);
-        let over =
-            self.seen.extract_if(of_part, |(_, _, base), _| switches.iter().all(|switch| switch.base != Some(*base)));
-        over.map(|((_, _, base), _)| base).collect()
+        let of_part = (table, stream, HybridTime::MIN)..(table, stream, before);
+        let removed =
+            self.snapshots.extract_if(of_part, |(_, _, base), _| switches.iter().all(|switch| switch.base != Some(*base)));
+        removed.map(|((_, _, base), _)| base).collect()
     }
 
-    /// What the snapshot of the copy with this base sees, if that is known.
+    /// Returns the snapshot of the copy with this base, if known.
     #[must_use]
-    pub fn seen(&self, table: TableId, stream: SourceTabletId, base: HybridTime) -> Option<&Arc<Seen>> {
-        self.seen.get(&(table, stream, base))
+    pub fn snapshot(&self, table: TableId, stream: SourceTabletId, base: HybridTime) -> Option<&Arc<XidSnapshot>> {
+        self.snapshots.get(&(table, stream, base))
     }
 
-    /// Whether rows of a copy have come that began after everything that was heard of the part.
+    /// Whether rows have arrived from a copy that started after the part's last known switch.
     #[must_use]
-    pub fn is_behind(&self, table: TableId, stream: SourceTabletId) -> bool {
+    pub fn has_newer_copy(&self, table: TableId, stream: SourceTabletId) -> bool {
         let of_part = (table, stream, HybridTime::MIN)..=(table, stream, HybridTime::MAX);
-        let newest = self.seen.range(of_part).next_back();
+        let newest = self.snapshots.range(of_part).next_back();
         newest.is_some_and(|((_, _, base), _)| !self.is_past(table, stream, *base))
     }
 
-    /// Whether the copy with this base has what a transaction of the stream wrote above it.
+    /// Whether the copy with this base already contains what a transaction of the stream wrote after the base.
     fn is_in_copy(
         &self,
         table: TableId,
         stream: SourceTabletId,
         base: HybridTime,
-        (time, number): (HybridTime, u32),
+        (time, xid): (HybridTime, u32),
     ) -> bool {
-        let counts = number != 0 && time > base && !planted(Bug::CopiedTwice);
-        counts && self.seen(table, stream, base).is_some_and(|seen| seen.contains(number))
+        let applies = xid != 0 && time > base && !planted(Bug::CopiedTwice);
+        applies && self.snapshot(table, stream, base).is_some_and(|snapshot| snapshot.contains(xid))
     }
 
-    /// Whether nothing of what the stream brings of the table is seen now: until a copy is shown.
+    /// Whether the stream's part of the table is currently hidden, until a copy becomes visible.
     #[must_use]
     pub fn is_hidden(&self, table: TableId, stream: SourceTabletId) -> bool {
         self.switches
@@ -228,112 +227,107 @@ impl Truncations {
             .is_some_and(|switch| switch.base.is_none())
     }
 
-    /// Whether a copy is seen now of what the stream brings of the table.
+    /// Whether a copy of the stream's part of the table is currently visible.
     #[must_use]
-    pub fn is_shown(&self, table: TableId, stream: SourceTabletId) -> bool {
+    pub fn is_visible(&self, table: TableId, stream: SourceTabletId) -> bool {
         self.switches
             .get(&(table, stream))
             .and_then(|switches| switches.last())
             .is_some_and(|switch| switch.base.is_some())
     }
 
-    /// Whether a copy with this base is shown already, or never will be, because what is seen of the table changed after it
-    /// began.
+    /// Whether the copy with this base is already visible, or never will be because the part was switched after the copy started.
     #[must_use]
     pub fn is_past(&self, table: TableId, stream: SourceTabletId, base: HybridTime) -> bool {
         self.switches
             .get(&(table, stream))
             .and_then(|switches| switches.last())
-            .is_some_and(|switch| switch.below() >= base)
+            .is_some_and(|switch| switch.cutoff() >= base)
     }
 
-    /// Whether no reader at or above `horizon` will ever see this version, because a copy took its place, or its stream or
-    /// table left.
+    /// Whether no reader at or after `horizon` will ever see this version, because a copy replaced it, or its stream or table left.
     #[must_use]
-    pub fn is_replaced(&self, table: TableId, stamp: &Stamp, horizon: ReadPoint) -> bool {
-        self.switch_at(table, stamp.stream, horizon)
-            .is_some_and(|switch| stamp.time < switch.below() || self.is_in_shown(table, switch, stamp))
+    pub fn is_replaced(&self, table: TableId, version: &VersionMeta, horizon: ReadPoint) -> bool {
+        self.switch_at(table, version.stream, horizon)
+            .is_some_and(|switch| version.time < switch.cutoff() || self.is_in_visible_copy(table, switch, version))
     }
 
-    /// Whether the copy that is shown from a switch on has what this version's transaction wrote. Everything that its snapshot
-    /// sees was decided before it was shown.
-    fn is_in_shown(&self, table: TableId, switch: &SwitchAt, stamp: &Stamp) -> bool {
-        let written = (stamp.time, stamp.number);
-        stamp.time < switch.time && switch.base.is_some_and(|base| self.is_in_copy(table, stamp.stream, base, written))
+    /// Whether the copy that a switch makes visible already contains this version's write. Every transaction that its snapshot sees was decided before the switch.
+    fn is_in_visible_copy(&self, table: TableId, switch: &SwitchAt, version: &VersionMeta) -> bool {
+        let written = (version.time, version.xid);
+        version.time < switch.time && switch.base.is_some_and(|base| self.is_in_copy(table, version.stream, base, written))
     }
 
-    /// What a reader at `at` makes of a version.
+    /// Returns a version's status for a reader at `at`.
     #[must_use]
-    pub fn fate(&self, table: TableId, stamp: &Stamp, at: ReadPoint) -> VersionFate {
-        let switch = self.switch_at(table, stamp.stream, at);
+    pub fn status(&self, table: TableId, version: &VersionMeta, at: ReadPoint) -> VersionStatus {
+        let switch = self.switch_at(table, version.stream, at);
         match switch {
-            Some(switch) if !switch.counts(stamp) || self.is_in_shown(table, switch, stamp) => {
-                return VersionFate::Superseded;
+            Some(switch) if !switch.admits(version) || self.is_in_visible_copy(table, switch, version) => {
+                return VersionStatus::Superseded;
             }
             Some(_) => {}
-            // Rows of a copy that is not shown.
-            None if stamp.position == LogPosition(0) => return VersionFate::Superseded,
+            // A row of a copy that is not visible.
+            None if version.position == LogPosition(0) => return VersionStatus::Superseded,
             None => {}
         }
-        self.removed(table, stamp, at, switch.and_then(|switch| Some((switch.base?, switch.time))))
+        self.truncation_status(table, version, at, switch.and_then(|switch| Some((switch.base?, switch.time))))
     }
 
-    /// As [`Truncations::fate`], where the copy with this base, which is on its way, is shown already: its rows count and
-    /// what lies above them, and below it what is shown now.
+    /// Like [`Truncations::status`], but as if the in-progress copy with this base were already visible: its rows and later writes are valid, and older versions have their current status.
     #[must_use]
-    pub fn fate_in_copy(&self, table: TableId, stamp: &Stamp, at: ReadPoint, base: HybridTime) -> VersionFate {
-        if !stamp.is_of_copy(base) {
-            return self.fate(table, stamp, at);
+    pub fn status_in_copy(&self, table: TableId, version: &VersionMeta, at: ReadPoint, base: HybridTime) -> VersionStatus {
+        if !version.is_in_or_after_copy(base) {
+            return self.status(table, version, at);
         }
-        if self.is_in_copy(table, stamp.stream, base, (stamp.time, stamp.number)) {
-            return VersionFate::Superseded;
+        if self.is_in_copy(table, version.stream, base, (version.time, version.xid)) {
+            return VersionStatus::Superseded;
         }
-        self.removed(table, stamp, at, Some((base, HybridTime::MAX)))
+        self.truncation_status(table, version, at, Some((base, HybridTime::MAX)))
     }
 
-    /// What truncations make of a version, but for those that the copy has, of which the base and the time are given at which
-    /// it is shown.
-    fn removed(
+    /// Returns the effect of truncations on a version, ignoring truncations that the copy already reflects. `copy` is the copy's base, and the time at which it becomes visible.
+    fn truncation_status(
         &self,
         table: TableId,
-        stamp: &Stamp,
+        version: &VersionMeta,
         at: ReadPoint,
         copy: Option<(HybridTime, HybridTime)>,
-    ) -> VersionFate {
+    ) -> VersionStatus {
         if self.by_origin.is_empty() {
-            return VersionFate::Counts;
+            return VersionStatus::Valid;
         }
         let of_origin = if planted(Bug::TruncatesAllStreams) {
             self.by_origin.iter().find(|((of, _), _)| *of == table).map(|(_, truncations)| truncations)
         } else {
-            self.by_origin.get(&(table, stamp.stream))
+            self.by_origin.get(&(table, version.stream))
         };
         let of_origin = of_origin.map_or(&[][..], Vec::as_slice);
-        let above = of_origin.partition_point(|truncation| truncation.time <= stamp.time);
+        let first_later = of_origin.partition_point(|truncation| truncation.time <= version.time);
         let is_in_copy = |t: &Truncation| {
-            let of_copy = copy.filter(|(_, shown)| t.time < *shown);
-            of_copy.is_some_and(|(base, _)| self.is_in_copy(table, stamp.stream, base, (t.time, t.number)))
+            let of_copy = copy.filter(|(_, visible_at)| t.time < *visible_at);
+            of_copy.is_some_and(|(base, _)| self.is_in_copy(table, version.stream, base, (t.time, t.xid)))
         };
-        let counts = |t: &&Truncation| sees(at, t.time, t.position) && !is_in_copy(t);
-        of_origin[above..]
+        let applies = |t: &&Truncation| sees(at, t.time, t.position) && !is_in_copy(t);
+        of_origin[first_later..]
             .iter()
-            .find(counts)
-            .map_or(VersionFate::Counts, |truncation| VersionFate::Removed(*truncation))
+            .find(applies)
+            .map_or(VersionStatus::Valid, |truncation| VersionStatus::Removed(*truncation))
     }
 }
 
 /// What to do with a version that was offered to a [`Chain`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Offer {
-    /// It is the best so far: remember its row.
+    /// It is the best version so far: remember its row.
     Best,
-    /// It does not matter.
-    Passed,
-    /// Neither it nor anything older matters: the key is settled.
-    Settled,
+    /// It is irrelevant.
+    Skipped,
+    /// Neither it nor any older version is relevant: the search is finished.
+    Done,
 }
 
-/// Finds the version of one key that a read point shows. Versions are offered newest time first.
+/// Finds the version of one key that is visible at a read point. Versions are offered newest first.
 #[derive(Debug)]
 pub struct Chain<'a> {
     table: TableId,
@@ -345,7 +339,7 @@ pub struct Chain<'a> {
 }
 
 impl<'a> Chain<'a> {
-    /// A chain of one key of `table`.
+    /// Starts a search for one key of `table`.
     #[must_use]
     pub fn new(table: TableId, at: ReadPoint, truncations: &'a Truncations) -> Self {
         Self { table, at, truncations, best: None, position: LogPosition(0) }
@@ -353,41 +347,41 @@ impl<'a> Chain<'a> {
 
     /// Offers the next version.
     #[inline]
-    pub fn offer(&mut self, stamp: &Stamp) -> Offer {
-        if planted(Bug::LastAppliedWins) && self.best.is_some() && sees(self.at, stamp.time, stamp.position) {
-            if self.position < stamp.position {
-                self.position = stamp.position;
-                self.best = Some((stamp.time, !stamp.deleted));
+    pub fn offer(&mut self, version: &VersionMeta) -> Offer {
+        if planted(Bug::LastAppliedWins) && self.best.is_some() && sees(self.at, version.time, version.position) {
+            if self.position < version.position {
+                self.position = version.position;
+                self.best = Some((version.time, !version.deleted));
                 return Offer::Best;
             }
-            return Offer::Passed;
+            return Offer::Skipped;
         }
-        if self.best.is_some_and(|(time, _)| stamp.time < time) {
-            return Offer::Settled;
+        if self.best.is_some_and(|(time, _)| version.time < time) {
+            return Offer::Done;
         }
-        if !sees(self.at, stamp.time, stamp.position) {
-            return Offer::Passed;
+        if !sees(self.at, version.time, version.position) {
+            return Offer::Skipped;
         }
-        let fate = self.truncations.fate(self.table, stamp, self.at);
-        let live = !stamp.deleted && fate == VersionFate::Counts;
-        if planted(Bug::DeleteBeatsWrite) && self.best.is_some() && stamp.deleted {
-            self.best = Some((stamp.time, false));
+        let status = self.truncations.status(self.table, version, self.at);
+        let live = !version.deleted && status == VersionStatus::Valid;
+        if planted(Bug::DeleteBeatsWrite) && self.best.is_some() && version.deleted {
+            self.best = Some((version.time, false));
             return Offer::Best;
         }
-        match (fate, self.best) {
-            (VersionFate::Superseded, _) | (_, Some((_, true))) => Offer::Passed,
-            (_, Some((_, false))) if !live => Offer::Passed,
+        match (status, self.best) {
+            (VersionStatus::Superseded, _) | (_, Some((_, true))) => Offer::Skipped,
+            (_, Some((_, false))) if !live => Offer::Skipped,
             _ => {
-                self.best = Some((stamp.time, live));
-                self.position = stamp.position;
+                self.best = Some((version.time, live));
+                self.position = version.position;
                 Offer::Best
             }
         }
     }
 
-    /// Whether the best version offered shows a row: it is neither a delete nor removed.
+    /// Whether the best version offered is a live row: neither a delete nor truncated.
     #[must_use]
-    pub fn shows_row(&self) -> bool {
+    pub fn has_row(&self) -> bool {
         self.best.is_some_and(|(_, live)| live)
     }
 }
@@ -397,42 +391,41 @@ impl<'a> Chain<'a> {
 pub enum KeyEvent {
     /// The version at this index of the chain.
     Version(usize),
-    /// The row that the next event shows was removed by this truncation, by the stream that wrote it.
+    /// The row of the next event was removed by this truncation, from the stream that wrote it.
     Removed(Truncation),
 }
 
-/// Everything that happened to one key at or below a read point, newest first. `chain` holds the key's versions, newest
-/// time first.
+/// Returns everything that happened to one key up to a read point, newest first. `chain` contains the key's versions, newest first.
 #[must_use]
-pub fn history(table: TableId, chain: &[Stamp], at: ReadPoint, truncations: &Truncations) -> Vec<KeyEvent> {
+pub fn history(table: TableId, chain: &[VersionMeta], at: ReadPoint, truncations: &Truncations) -> Vec<KeyEvent> {
     let mut events: Vec<KeyEvent> = Vec::with_capacity(chain.len());
     let mut newer: Option<HybridTime> = None;
     let mut index = 0;
     while let Some(first) = chain.get(index) {
-        let mut winner: Option<(usize, Stamp, VersionFate)> = None;
+        let mut winner: Option<(usize, VersionMeta, VersionStatus)> = None;
         let group_time = first.time;
-        while let Some(stamp) = chain.get(index).filter(|s| s.time == group_time) {
-            let fate = truncations.fate(table, stamp, at);
-            // A write beats another stream's delete, and one that a truncation removed does not stand for one that counts.
-            let beats = winner.is_none_or(|(_, best, best_fate)| match (best.deleted, stamp.deleted) {
+        while let Some(version) = chain.get(index).filter(|s| s.time == group_time) {
+            let status = truncations.status(table, version, at);
+            // A write takes precedence over another stream's delete, and a valid version over one that a truncation removed.
+            let beats = winner.is_none_or(|(_, best, best_status)| match (best.deleted, version.deleted) {
                 (true, false) => true,
                 (false, true) => false,
-                _ => best_fate != VersionFate::Counts && fate == VersionFate::Counts,
+                _ => best_status != VersionStatus::Valid && status == VersionStatus::Valid,
             });
-            if sees(at, stamp.time, stamp.position) && fate != VersionFate::Superseded && beats {
-                winner = Some((index, *stamp, fate));
+            if sees(at, version.time, version.position) && status != VersionStatus::Superseded && beats {
+                winner = Some((index, *version, status));
             }
             index += 1;
         }
-        let Some((place, stamp, fate)) = winner else { continue };
-        match fate {
-            VersionFate::Removed(by) if !stamp.deleted && newer.is_none_or(|newer| by.time < newer) => {
+        let Some((winner_index, version, status)) = winner else { continue };
+        match status {
+            VersionStatus::Removed(by) if !version.deleted && newer.is_none_or(|newer| by.time < newer) => {
                 events.push(KeyEvent::Removed(by));
             }
             _ => {}
         }
-        events.push(KeyEvent::Version(place));
-        newer = Some(stamp.time);
+        events.push(KeyEvent::Version(winner_index));
+        newer = Some(version.time);
     }
     events
 }

@@ -1,65 +1,65 @@
 //! Arrays: `{1,"two words",NULL}`, `[0:1][1:1]={{a},{b}}`.
 
-use super::Misfit;
+use super::ParseError;
 use std::iter::Peekable;
 use std::str::Chars;
 
 /// PostgreSQL's own limit.
 pub const DIMENSIONS_MAX: usize = 6;
 
-type Letters<'a> = Peekable<Chars<'a>>;
+type CharStream<'a> = Peekable<Chars<'a>>;
 
 pub struct TextArray {
-    /// The length and the first index of each; none for an empty array.
+    /// The length and lower bound of each dimension. Empty for an empty array.
     pub dimensions: Vec<(usize, i32)>,
-    /// Text forms.
+    /// The elements in text form.
     pub elements: Vec<Option<String>>,
 }
 
 impl TextArray {
-    /// Of at most so many elements.
-    pub fn read(text: &str, most: usize) -> Result<Self, Misfit> {
-        let (bounds, body) = text.split_at(text.find('{').ok_or(Misfit::Syntax)?);
+    /// Parses an array of at most `max_elements` elements.
+    pub fn parse(text: &str, max_elements: usize) -> Result<Self, ParseError> {
+        let (bounds, body) = text.split_at(text.find('{').ok_or(ParseError::Syntax)?);
         let mut opening = body.bytes().filter(|byte| !byte.is_ascii_whitespace());
         let depth = opening.clone().take_while(|byte| *byte == b'{').count();
         if depth > DIMENSIONS_MAX {
-            return Err(Misfit::Length);
+            return Err(ParseError::Length);
         }
         let mut array = Self { dimensions: Vec::new(), elements: Vec::new() };
-        let mut letters = body.chars().peekable();
+        let mut chars = body.chars().peekable();
         if depth == 1 && opening.nth(1) == Some(b'}') {
-            letters.find(|letter| *letter == '}');
+            chars.find(|ch| *ch == '}');
         } else {
             array.dimensions = vec![(0, 1); depth];
-            array.read_level(&mut letters, 0, most)?;
+            array.parse_level(&mut chars, 0, max_elements)?;
         }
-        let is_whole = next_sign(&mut letters).is_none();
-        array.read_bounds(bounds.trim_ascii()).filter(|()| is_whole).map(|()| array).ok_or(Misfit::Syntax)
+        let is_at_end = next_non_space(&mut chars).is_none();
+        array.parse_bounds(bounds.trim_ascii()).filter(|()| is_at_end).map(|()| array).ok_or(ParseError::Syntax)
     }
 
-    fn read_level(&mut self, letters: &mut Letters<'_>, level: usize, most: usize) -> Result<(), Misfit> {
-        next_sign(letters).filter(|sign| *sign == '{').ok_or(Misfit::Syntax)?;
+    fn parse_level(&mut self, chars: &mut CharStream<'_>, level: usize, max_elements: usize) -> Result<(), ParseError> {
+        next_non_space(chars).filter(|ch| *ch == '{').ok_or(ParseError::Syntax)?;
         for length in 1.. {
             if level + 1 < self.dimensions.len() {
-                self.read_level(letters, level + 1, most)?;
-            } else if self.elements.len() < most {
-                self.elements.push(read_element(letters).ok_or(Misfit::Syntax)?);
+                self.parse_level(chars, level + 1, max_elements)?;
+            } else if self.elements.len() < max_elements {
+                self.elements.push(parse_element(chars).ok_or(ParseError::Syntax)?);
             } else {
-                return Err(Misfit::Length);
+                return Err(ParseError::Length);
             }
-            match next_sign(letters) {
+            match next_non_space(chars) {
                 Some(',') => {}
                 Some('}') if [0, length].contains(&self.dimensions[level].0) => {
                     self.dimensions[level].0 = length;
                     break;
                 }
-                _ => return Err(Misfit::Syntax),
+                _ => return Err(ParseError::Syntax),
             }
         }
         Ok(())
     }
 
-    fn read_bounds(&mut self, text: &str) -> Option<()> {
+    fn parse_bounds(&mut self, text: &str) -> Option<()> {
         if text.is_empty() {
             return Some(());
         }
@@ -68,7 +68,7 @@ impl TextArray {
             let bound = bounds.next()?;
             let (lower, upper) = bound.split_once(':').unwrap_or(("1", bound));
             *first = lower.parse().ok()?;
-            (i64::from(upper.parse::<i32>().ok()?) == last(*length, *first)).then_some(())?;
+            (i64::from(upper.parse::<i32>().ok()?) == upper_bound(*length, *first)).then_some(())?;
         }
         bounds.next().is_none().then_some(())
     }
@@ -80,7 +80,7 @@ impl TextArray {
         }
         let mut text = String::new();
         if self.dimensions.iter().any(|(_, first)| *first != 1) {
-            text.extend(self.dimensions.iter().map(|(length, first)| format!("[{first}:{}]", last(*length, *first))));
+            text.extend(self.dimensions.iter().map(|(length, first)| format!("[{first}:{}]", upper_bound(*length, *first))));
             text.push('=');
         }
         print_level(&self.dimensions, &self.elements, &mut text);
@@ -88,50 +88,50 @@ impl TextArray {
     }
 }
 
-fn last(length: usize, first: i32) -> i64 {
+fn upper_bound(length: usize, first: i32) -> i64 {
     i64::from(first) + length as i64 - 1
 }
 
-fn next_sign(letters: &mut Letters<'_>) -> Option<char> {
-    letters.find(|letter| !letter.is_ascii_whitespace())
+fn next_non_space(chars: &mut CharStream<'_>) -> Option<char> {
+    chars.find(|ch| !ch.is_ascii_whitespace())
 }
 
-fn read_element(letters: &mut Letters<'_>) -> Option<Option<String>> {
-    while letters.next_if(char::is_ascii_whitespace).is_some() {}
-    let is_quoted = letters.next_if_eq(&'"').is_some();
-    // Spaces at the end belong to it only as far as they are escaped.
-    let (mut text, mut escaped) = (String::new(), 0);
-    while let Some(letter) = letters.next_if(|letter| !if is_quoted { "\"" } else { ",}" }.contains(*letter)) {
-        match letter {
+fn parse_element(chars: &mut CharStream<'_>) -> Option<Option<String>> {
+    while chars.next_if(char::is_ascii_whitespace).is_some() {}
+    let is_quoted = chars.next_if_eq(&'"').is_some();
+    // Trailing whitespace belongs to the element only if it is escaped.
+    let (mut text, mut escaped_len) = (String::new(), 0);
+    while let Some(ch) = chars.next_if(|letter| !if is_quoted { "\"" } else { ",}" }.contains(*letter)) {
+        match ch {
             '\\' => {
-                text.push(letters.next()?);
-                escaped = text.len();
+                text.push(chars.next()?);
+                escaped_len = text.len();
             }
             '{' | '"' if !is_quoted => return None,
-            _ => text.push(letter),
+            _ => text.push(ch),
         }
     }
     if is_quoted {
-        return letters.next().map(|_| Some(text));
+        return chars.next().map(|_| Some(text));
     }
-    text.truncate(text.trim_ascii_end().len().max(escaped));
-    (!text.is_empty()).then(|| (escaped > 0 || !text.eq_ignore_ascii_case("null")).then_some(text))
+    text.truncate(text.trim_ascii_end().len().max(escaped_len));
+    (!text.is_empty()).then(|| (escaped_len > 0 || !text.eq_ignore_ascii_case("null")).then_some(text))
 }
 
 fn print_level(dimensions: &[(usize, i32)], elements: &[Option<String>], text: &mut String) {
-    let Some(((length, _), below)) = dimensions.split_first() else {
+    let Some(((length, _), inner)) = dimensions.split_first() else {
         return print_element(elements.first().and_then(Option::as_deref), text);
     };
     for (index, part) in elements.chunks(elements.len() / length).enumerate() {
         text.push(if index == 0 { '{' } else { ',' });
-        print_level(below, part, text);
+        print_level(inner, part, text);
     }
     text.push('}');
 }
 
 pub fn print_element(value: Option<&str>, text: &mut String) {
     let Some(value) = value else { return text.push_str("NULL") };
-    let is_special = |letter: char| "{},\"\\\x0b".contains(letter) || letter.is_ascii_whitespace();
+    let is_special = |ch: char| "{},\"\\\x0b".contains(ch) || ch.is_ascii_whitespace();
     if value.is_empty() || value.eq_ignore_ascii_case("NULL") || value.contains(is_special) {
         text.extend(["\"", &value.replace('\\', "\\\\").replace('"', "\\\""), "\""]);
     } else {

@@ -1,12 +1,12 @@
-//! `numeric`, digit by digit.
+//! `numeric`, represented as a string of digits.
 
-use super::Misfit;
+use super::ParseError;
 
-/// PostgreSQL's bounds: digits before the point, and behind it.
-pub const WHOLE_DIGITS_MAX: i64 = 131_072;
+/// PostgreSQL's limits on the digits before and after the decimal point.
+pub const INTEGER_DIGITS_MAX: i64 = 131_072;
 pub const SCALE_MAX: i64 = 16_383;
 
-/// How a value that is no finite number is printed.
+/// Returns the output form of NaN or an infinity, if `text` is one.
 #[must_use]
 pub fn special(text: &str) -> Option<&'static str> {
     let is_one_of = |names: &[&str]| names.iter().any(|name| name.eq_ignore_ascii_case(text));
@@ -18,67 +18,67 @@ pub fn special(text: &str) -> Option<&'static str> {
     specials.iter().find(|(names, _)| is_one_of(names)).map(|(_, printed)| *printed)
 }
 
-/// As a column with this precision and scale prints it. Without them, `trims` leaves out the zeros at the end of the fraction.
-pub fn canonical(text: &str, modifier: Option<(u32, u32)>, trims: bool) -> Result<String, Misfit> {
+/// Formats a number as a column with this precision and scale would. Without a modifier, `trim_zeros` removes trailing zeros from the fraction.
+pub fn canonical(text: &str, modifier: Option<(u32, u32)>, trim_zeros: bool) -> Result<String, ParseError> {
     match special(text) {
         Some(special) if modifier.is_none() || special == "NaN" => return Ok(special.into()),
-        Some(_) => return Err(Misfit::Range),
+        Some(_) => return Err(ParseError::Range),
         None => {}
     }
     let mut number = Decimal::parse(text)?;
-    let (whole_max, scale) = match modifier {
+    let (integer_digits_max, scale) = match modifier {
         Some((digits, scale)) => (i64::from(digits - scale), i64::from(scale)),
-        None => (WHOLE_DIGITS_MAX, if trims { number.fraction() } else { number.scale }),
+        None => (INTEGER_DIGITS_MAX, if trim_zeros { number.min_scale() } else { number.scale }),
     };
     number.round(scale);
-    if scale > SCALE_MAX || !number.digits.is_empty() && number.point > whole_max {
-        return Err(Misfit::Range);
+    if scale > SCALE_MAX || !number.digits.is_empty() && number.point > integer_digits_max {
+        return Err(ParseError::Range);
     }
     Ok(number.print(scale))
 }
 
 pub struct Decimal {
     pub is_negative: bool,
-    /// Without zeros at either end; none for zero.
+    /// The significant digits, without leading or trailing zeros. Empty for zero.
     pub digits: String,
-    /// How many of them stand before the point: any number.
+    /// How many digits precede the decimal point. May be negative, or exceed the length of `digits`.
     pub point: i64,
-    /// Places behind the point as it was written.
+    /// The number of decimal places as written.
     pub scale: i64,
 }
 
 impl Decimal {
-    pub fn parse(text: &str) -> Result<Self, Misfit> {
+    pub fn parse(text: &str) -> Result<Self, ParseError> {
         let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
         let (mantissa, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
-        let exponent = exponent.parse::<i64>().map_err(|_| Misfit::Syntax)?.clamp(i32::MIN.into(), i32::MAX.into());
-        let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
-        let all = [whole, fraction].concat();
+        let exponent = exponent.parse::<i64>().map_err(|_| ParseError::Syntax)?.clamp(i32::MIN.into(), i32::MAX.into());
+        let (integer, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+        let all = [integer, fraction].concat();
         if all.is_empty() || !all.bytes().all(|byte| byte.is_ascii_digit()) {
-            return Err(Misfit::Syntax);
+            return Err(ParseError::Syntax);
         }
         let significant = all.trim_start_matches('0');
-        let behind = fraction.len() as i64 - exponent;
+        let decimals = fraction.len() as i64 - exponent;
         Ok(Self {
             is_negative: text.starts_with('-'),
             digits: significant.trim_end_matches('0').to_owned(),
-            point: if significant.is_empty() { 0 } else { significant.len() as i64 - behind },
-            scale: behind.max(0),
+            point: if significant.is_empty() { 0 } else { significant.len() as i64 - decimals },
+            scale: decimals.max(0),
         })
     }
 
-    /// The places behind the point that it needs.
-    fn fraction(&self) -> i64 {
+    /// Returns the number of decimal places that the value needs.
+    fn min_scale(&self) -> i64 {
         (self.digits.len() as i64 - self.point).max(0)
     }
 
-    /// Half away from zero.
+    /// Rounds half away from zero.
     fn round(&mut self, scale: i64) {
-        let Ok(kept) = usize::try_from(self.point + scale) else { return self.digits.clear() };
-        let goes_up = self.digits.as_bytes().get(kept).is_some_and(|next| *next >= b'5');
-        self.digits.truncate(kept);
-        self.digits.truncate(self.digits.trim_end_matches(if goes_up { '9' } else { '0' }).len());
-        if goes_up {
+        let Ok(length) = usize::try_from(self.point + scale) else { return self.digits.clear() };
+        let rounds_up = self.digits.as_bytes().get(length).is_some_and(|next| *next >= b'5');
+        self.digits.truncate(length);
+        self.digits.truncate(self.digits.trim_end_matches(if rounds_up { '9' } else { '0' }).len());
+        if rounds_up {
             let last = self.digits.pop();
             self.point += i64::from(last.is_none());
             self.digits.push(last.map_or('1', |digit| char::from(digit as u8 + 1)));
@@ -86,8 +86,8 @@ impl Decimal {
     }
 
     fn print(&self, scale: i64) -> String {
-        let digit = |place: i64| usize::try_from(place).ok().and_then(|place| self.digits.as_bytes().get(place));
-        let digit = |place: i64| digit(place).map_or('0', |digit| char::from(*digit));
+        let digit = |index: i64| usize::try_from(index).ok().and_then(|place| self.digits.as_bytes().get(place));
+        let digit = |index: i64| digit(index).map_or('0', |digit| char::from(*digit));
         let point = if self.digits.is_empty() { 0 } else { self.point };
         let mut text = String::from(if self.is_negative && !self.digits.is_empty() { "-" } else { "" });
         text.extend((point.min(1) - 1..point).map(digit));

@@ -1,6 +1,6 @@
-//! `interval`, in PostgreSQL's own style.
+//! `interval`, in the `postgres` interval style.
 
-use super::Misfit;
+use super::ParseError;
 use super::calendar::{self, DAY, HOUR, MINUTE, SECOND};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -10,7 +10,7 @@ pub struct Interval {
     pub micros: i64,
 }
 
-/// The name in the singular that a unit of time has in `extract`, from any of its spellings.
+/// Normalizes any spelling of a time unit to the singular name that `extract` uses.
 #[must_use]
 pub fn unit(word: &str) -> String {
     let word = word.to_ascii_lowercase();
@@ -32,7 +32,7 @@ pub fn unit(word: &str) -> String {
     .to_owned()
 }
 
-/// Of the units that are always as long.
+/// Returns the microseconds in a unit of fixed length.
 #[must_use]
 pub fn micros_of(unit: &str) -> Option<i64> {
     let lengths = [("microsecond", 1), ("millisecond", 1_000), ("second", SECOND), ("minute", MINUTE), ("hour", HOUR)];
@@ -40,18 +40,18 @@ pub fn micros_of(unit: &str) -> Option<i64> {
 }
 
 impl Interval {
-    /// Of months, days and microseconds.
+    /// Builds an interval from months, days and microseconds, if they are in range.
     #[must_use]
     pub fn checked([months, days, micros]: [i128; 3]) -> Option<Self> {
         Some(Self { months: months.try_into().ok()?, days: days.try_into().ok()?, micros: micros.try_into().ok()? })
     }
 
-    pub fn read(text: &str) -> Result<Self, Misfit> {
-        Self::checked(parts(&text.to_ascii_lowercase()).ok_or(Misfit::Syntax)?).ok_or(Misfit::Range)
+    pub fn read(text: &str) -> Result<Self, ParseError> {
+        Self::checked(parse_parts(&text.to_ascii_lowercase()).ok_or(ParseError::Syntax)?).ok_or(ParseError::Range)
     }
 }
 
-fn parts(text: &str) -> Option<[i128; 3]> {
+fn parse_parts(text: &str) -> Option<[i128; 3]> {
     let text = text.trim_ascii();
     let (text, sign) = text.strip_suffix(" ago").map_or((text, 1), |text| (text, -1));
     let mut rest = text.strip_prefix('@').unwrap_or(text).trim_ascii_start();
@@ -62,10 +62,10 @@ fn parts(text: &str) -> Option<[i128; 3]> {
         let (word, tail) = tail.split_at(tail.bytes().take_while(u8::is_ascii_alphabetic).count());
         rest = tail.trim_ascii_start();
         let (unit, amounts) = match (number.contains(':'), word) {
-            (true, "") => ("hour".to_owned(), [0, 0, read_clock(number)?]),
-            (false, "") if rest.is_empty() => ("second".to_owned(), read_amount(number, "second")?),
-            (false, "") if rest.contains(':') => ("day".to_owned(), read_amount(number, "day")?),
-            _ => (unit(word), read_amount(number, &unit(word))?),
+            (true, "") => ("hour".to_owned(), [0, 0, parse_time(number)?]),
+            (false, "") if rest.is_empty() => ("second".to_owned(), parse_amount(number, "second")?),
+            (false, "") if rest.contains(':') => ("day".to_owned(), parse_amount(number, "day")?),
+            _ => (unit(word), parse_amount(number, &unit(word))?),
         };
         if units.contains(&unit) {
             return None;
@@ -76,11 +76,11 @@ fn parts(text: &str) -> Option<[i128; 3]> {
     (!units.is_empty()).then_some(sum)
 }
 
-fn read_clock(text: &str) -> Option<i128> {
+fn parse_time(text: &str) -> Option<i128> {
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
     let mut fields = unsigned.splitn(3, ':');
     let (hours, minutes) = (fields.next()?.parse::<u64>().ok()?, fields.next()?.parse::<u8>().ok()?);
-    let [_, _, seconds] = read_amount(fields.next().unwrap_or("0"), "second")?;
+    let [_, _, seconds] = parse_amount(fields.next().unwrap_or("0"), "second")?;
     let micros = (i128::from(hours) * 60 + i128::from(minutes)) * i128::from(MINUTE) + seconds;
     (minutes < 60 && (0..=i128::from(MINUTE)).contains(&seconds)).then_some(if text.starts_with('-') {
         -micros
@@ -89,7 +89,7 @@ fn read_clock(text: &str) -> Option<i128> {
     })
 }
 
-fn read_amount(number: &str, unit: &str) -> Option<[i128; 3]> {
+fn parse_amount(number: &str, unit: &str) -> Option<[i128; 3]> {
     let sign = number.parse::<f64>().ok()?.signum();
     let (whole, fraction) = number.trim_start_matches(['+', '-']).split_once('.').unwrap_or((number, ""));
     let whole = if whole.is_empty() { 0 } else { i128::from(whole.parse::<i64>().ok()?).abs() * sign as i128 };
@@ -123,7 +123,7 @@ impl std::fmt::Display for Interval {
         if parts.is_empty() || self.micros != 0 {
             let plus = if follows_negative { "+" } else { "" };
             let sign = if self.micros < 0 { "-" } else { plus };
-            parts.push(format!("{sign}{}", calendar::print_clock(self.micros.unsigned_abs())));
+            parts.push(format!("{sign}{}", calendar::print_time_of_day(self.micros.unsigned_abs())));
         }
         out.write_str(&parts.join(" "))
     }

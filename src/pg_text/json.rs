@@ -1,6 +1,6 @@
-//! `json`, which stays as it is written, and `jsonb`.
+//! `json`, which is stored as written, and `jsonb`.
 
-use super::{Misfit, decimal};
+use super::{ParseError, decimal};
 use crate::limits::JSONB_DEPTH_MAX;
 use serde_json::value::RawValue;
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ pub enum Json<'a> {
 }
 
 impl<'a> Json<'a> {
-    pub fn read(text: &'a str) -> serde_json::Result<Self> {
+    pub fn parse(text: &'a str) -> serde_json::Result<Self> {
         match text.trim_ascii_start().bytes().next() {
             Some(b'{') => serde_json::from_str(text).map(Self::Object),
             Some(b'[') => serde_json::from_str(text).map(Self::Array),
@@ -30,26 +30,25 @@ pub fn string(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
 
-/// As `jsonb` prints a document, in about `most` bytes: keys stand once, the shorter ones first, and numbers are `numeric`. With
-/// `trims`, documents that are equal have the same text.
-pub fn canonical(text: &str, trims: bool, most: usize) -> Result<String, Misfit> {
-    let mut printer = Printer { out: String::with_capacity(text.len()), trims, most };
+/// Formats a document as `jsonb` does, in about `max_bytes` at most: keys are unique, shorter keys come first, and numbers are `numeric`. With `trim_zeros`, equal documents have the same text.
+pub fn canonical(text: &str, trim_zeros: bool, max_bytes: usize) -> Result<String, ParseError> {
+    let mut printer = Printer { out: String::with_capacity(text.len()), trim_zeros, max_bytes };
     printer.print(text, 0).map(|()| printer.out)
 }
 
 struct Printer {
     out: String,
-    trims: bool,
-    most: usize,
+    trim_zeros: bool,
+    max_bytes: usize,
 }
 
 impl Printer {
-    fn print(&mut self, text: &str, depth: usize) -> Result<(), Misfit> {
-        // A few bytes of exponents make a great many digits.
-        if depth > JSONB_DEPTH_MAX || self.out.len() > self.most {
-            return Err(Misfit::Length);
+    fn print(&mut self, text: &str, depth: usize) -> Result<(), ParseError> {
+        // A short exponent can expand to very many digits.
+        if depth > JSONB_DEPTH_MAX || self.out.len() > self.max_bytes {
+            return Err(ParseError::Length);
         }
-        match Json::read(text).map_err(|_| Misfit::Syntax)? {
+        match Json::parse(text).map_err(|_| ParseError::Syntax)? {
             Json::Object(members) => {
                 let mut members: Vec<_> = members.into_iter().map(|(name, raw)| (Some(name), raw)).collect();
                 members.sort_by_key(|(name, _)| name.as_ref().map(String::len));
@@ -58,7 +57,7 @@ impl Printer {
             Json::Array(elements) => self.members(['[', ']'], elements.into_iter().map(|raw| (None, raw)), depth)?,
             Json::String(text) => self.string(&text)?,
             Json::Plain(word @ ("true" | "false" | "null")) => self.out.push_str(word),
-            Json::Plain(number) => self.out.push_str(&decimal::canonical(number, None, self.trims)?),
+            Json::Plain(number) => self.out.push_str(&decimal::canonical(number, None, self.trim_zeros)?),
         }
         Ok(())
     }
@@ -68,10 +67,10 @@ impl Printer {
         [open, close]: [char; 2],
         members: impl IntoIterator<Item = (Option<String>, &'a RawValue)>,
         depth: usize,
-    ) -> Result<(), Misfit> {
+    ) -> Result<(), ParseError> {
         self.out.push(open);
-        for (place, (name, raw)) in members.into_iter().enumerate() {
-            self.out.push_str(if place == 0 { "" } else { ", " });
+        for (index, (name, raw)) in members.into_iter().enumerate() {
+            self.out.push_str(if index == 0 { "" } else { ", " });
             if let Some(name) = name {
                 self.string(&name)?;
                 self.out.push_str(": ");
@@ -82,8 +81,8 @@ impl Printer {
         Ok(())
     }
 
-    fn string(&mut self, text: &str) -> Result<(), Misfit> {
-        self.out.push_str(&string(Some(text).filter(|text| !text.contains('\0')).ok_or(Misfit::ZeroByte)?));
+    fn string(&mut self, text: &str) -> Result<(), ParseError> {
+        self.out.push_str(&string(Some(text).filter(|text| !text.contains('\0')).ok_or(ParseError::ZeroByte)?));
         Ok(())
     }
 }

@@ -1,6 +1,6 @@
-//! PostgreSQL's text forms of values: each type is read in its usual spellings, and printed as PostgreSQL prints it. Pure.
+//! PostgreSQL's text formats: each type is parsed from its common input forms and printed as PostgreSQL prints it. Pure.
 //!
-//! Tables of one's own, the console's protocol and its SQL all read and print here.
+//! Local tables, the console's protocol and its SQL all parse and print values here.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -12,12 +12,12 @@ pub mod interval;
 pub mod json;
 pub mod scalar;
 
-/// Why a text is no value of a type.
+/// Why a string is not a valid value of a type.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Misfit {
+pub enum ParseError {
     Syntax,
     Range,
     Length,
-    /// An escape stands for one, which no text may hold.
+    /// An escape sequence denotes a zero byte, which text must not contain.
     ZeroByte,
 }

@@ -1,32 +1,32 @@
-//! Integers, `bool`, `bytea`, `uuid`, and texts with a length.
+//! Integers, `bool`, `bytea`, `uuid`, and strings with a length limit.
 
-use super::Misfit;
+use super::ParseError;
 use std::num::IntErrorKind;
 
 #[inline]
-pub fn integer(text: &str) -> Result<i64, Misfit> {
+pub fn integer(text: &str) -> Result<i64, ParseError> {
     text.trim_ascii().parse::<i64>().map_err(|error| match error.kind() {
-        IntErrorKind::PosOverflow | IntErrorKind::NegOverflow => Misfit::Range,
-        _ => Misfit::Syntax,
+        IntErrorKind::PosOverflow | IntErrorKind::NegOverflow => ParseError::Range,
+        _ => ParseError::Syntax,
     })
 }
 
-pub fn boolean(text: &str) -> Result<bool, Misfit> {
+pub fn boolean(text: &str) -> Result<bool, ParseError> {
     let text = text.trim_ascii().to_ascii_lowercase();
-    let begins = |words: [&str; 4]| words.iter().any(|word| word.starts_with(&text));
-    match (begins(["true", "yes", "on", "1"]), begins(["false", "no", "off", "0"])) {
+    let is_prefix_of = |words: [&str; 4]| words.iter().any(|word| word.starts_with(&text));
+    match (is_prefix_of(["true", "yes", "on", "1"]), is_prefix_of(["false", "no", "off", "0"])) {
         (is_true, is_false) if is_true != is_false => Ok(is_true),
-        _ => Err(Misfit::Syntax),
+        _ => Err(ParseError::Syntax),
     }
 }
 
-/// Spaces beyond the length are cut off, as SQL wants it.
-pub fn at_most(text: &str, characters: u32) -> Result<&str, Misfit> {
+/// Enforces a length limit. Excess trailing spaces are truncated, as SQL requires.
+pub fn at_most(text: &str, characters: u32) -> Result<&str, ParseError> {
     let end = text.char_indices().nth(characters as usize).map_or(text.len(), |(end, _)| end);
-    if text[end..].bytes().all(|byte| byte == b' ') { Ok(&text[..end]) } else { Err(Misfit::Length) }
+    if text[end..].bytes().all(|byte| byte == b' ') { Ok(&text[..end]) } else { Err(ParseError::Length) }
 }
 
-pub fn padded(text: &str, characters: u32) -> Result<String, Misfit> {
+pub fn padded(text: &str, characters: u32) -> Result<String, ParseError> {
     let text = at_most(text, characters)?;
     Ok([text, &" ".repeat(characters as usize - text.chars().count())].concat())
 }
@@ -43,23 +43,23 @@ pub fn from_hex(text: &str) -> Option<Vec<u8>> {
     text.as_bytes().chunks(2).map(|pair| Some((digit(pair.first()?)? << 4 | digit(pair.get(1)?)?) as u8)).collect()
 }
 
-/// From the hex form or the escape form.
-pub fn bytea(text: &str) -> Result<Vec<u8>, Misfit> {
+/// Parses the hex format or the escape format.
+pub fn bytea(text: &str) -> Result<Vec<u8>, ParseError> {
     if let Some(digits) = text.strip_prefix("\\x") {
         let parts = digits.split_ascii_whitespace().map(from_hex).collect::<Option<Vec<_>>>();
-        return parts.map(|parts| parts.concat()).ok_or(Misfit::Syntax);
+        return parts.map(|parts| parts.concat()).ok_or(ParseError::Syntax);
     }
     let (mut bytes, mut rest) = (Vec::new(), text.as_bytes());
     loop {
-        let (byte, taken) = match *rest {
+        let (byte, consumed) = match *rest {
             [] => return Ok(bytes),
             [b'\\', b'\\', ..] => (b'\\', 2),
             [b'\\', a @ b'0'..=b'3', b @ b'0'..=b'7', c @ b'0'..=b'7', ..] => ((a & 7) << 6 | (b & 7) << 3 | c & 7, 4),
-            [b'\\', ..] => return Err(Misfit::Syntax),
+            [b'\\', ..] => return Err(ParseError::Syntax),
             [byte, ..] => (byte, 1),
         };
         bytes.push(byte);
-        rest = &rest[taken..];
+        rest = &rest[consumed..];
     }
 }
 
@@ -68,12 +68,12 @@ pub fn print_bytea(bytes: &[u8]) -> String {
     format!("\\x{}", hex(bytes))
 }
 
-/// With or without braces, and with a hyphen after any four digits.
-pub fn uuid(text: &str) -> Result<[u8; 16], Misfit> {
+/// Parses a UUID, with optional braces and an optional hyphen after any group of four digits.
+pub fn uuid(text: &str) -> Result<[u8; 16], ParseError> {
     let inner = text.strip_prefix('{').and_then(|text| text.strip_suffix('}')).unwrap_or(text);
     let is_grouped = inner.split('-').all(|group| !group.is_empty() && group.len().is_multiple_of(4));
     let bytes = from_hex(&inner.replace('-', "")).filter(|_| is_grouped);
-    bytes.and_then(|bytes| bytes.try_into().ok()).ok_or(Misfit::Syntax)
+    bytes.and_then(|bytes| bytes.try_into().ok()).ok_or(ParseError::Syntax)
 }
 
 #[must_use]

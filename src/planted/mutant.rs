@@ -1,43 +1,42 @@
-//! The switches of the mutants that `tests/mutants` puts into a copy of the sources; nothing in these sources asks for one.
+//! The switches for the mutants that `tests/mutants` inserts into a copy of the sources. Nothing in the unmodified sources calls them.
 //!
-//! Each also notes whether its mutant would make a difference where it is asked. A survey without any mutant then tells in
-//! which runs one is worth trying: a boundary that is off by one shows only where both sides are equal.
+//! Each switch also records whether its mutant would have made a difference at that call. A survey without any mutant then shows in which runs a mutant is worth trying. For example, an off-by-one comparison matters only when both sides are equal.
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
-/// More than `cargo mutants` lists for the core.
-const MOST: usize = 1 << 13;
+/// More than the number of mutants that `cargo mutants` lists for the core.
+const MUTANTS_MAX: usize = 1 << 13;
 
-/// The one that is turned on, in this process; 0 is none. Tests are told by their environment.
+/// The mutant that is enabled in this process; 0 means none. Tests set it through an environment variable.
 static ON: LazyLock<AtomicU32> = LazyLock::new(|| {
     let named = std::env::var("UNTORN_MUTANT").ok().and_then(|number| number.parse().ok());
     AtomicU32::new(named.unwrap_or_default())
 });
-static SHOWN: [AtomicBool; MOST] = [const { AtomicBool::new(false) }; MOST];
+static EFFECTIVE: [AtomicBool; MUTANTS_MAX] = [const { AtomicBool::new(false) }; MUTANTS_MAX];
 
-/// Whether the mutant of this number is turned on, where it always makes a difference.
+/// Whether this mutant is enabled, for a call site where it always makes a difference.
 #[must_use]
 pub fn mutant(number: u32) -> bool {
     mutant_where(number, true)
 }
 
-/// Whether the mutant of this number is turned on, where it makes a difference only if it `shows`.
+/// Whether this mutant is enabled, for a call site where it makes a difference only if `has_effect` is true.
 #[must_use]
-pub fn mutant_where(number: u32, shows: bool) -> bool {
-    if shows && let Some(shown) = SHOWN.get(number as usize) {
-        shown.store(true, Ordering::Relaxed);
+pub fn mutant_where(number: u32, has_effect: bool) -> bool {
+    if has_effect && let Some(flag) = EFFECTIVE.get(number as usize) {
+        flag.store(true, Ordering::Relaxed);
     }
     ON.load(Ordering::Relaxed) == number
 }
 
-/// Turns one mutant on for this process; 0 is none.
+/// Enables one mutant for this process; 0 means none.
 pub fn mutate(number: u32) {
     ON.store(number, Ordering::Relaxed);
 }
 
-/// The mutants that made a difference, or would have, since this was last asked.
+/// Returns the mutants that made a difference, or would have, since the last call.
 #[must_use]
-pub fn shown() -> Vec<u32> {
-    (0..).zip(&SHOWN).filter(|(_, shown)| shown.swap(false, Ordering::Relaxed)).map(|(number, _)| number).collect()
+pub fn take_effective() -> Vec<u32> {
+    (0..).zip(&EFFECTIVE).filter(|(_, flag)| flag.swap(false, Ordering::Relaxed)).map(|(number, _)| number).collect()
 }

@@ -1,7 +1,6 @@
-//! Which certificates of servers are trusted: those that libpq trusts.
+//! Verification of server certificates. It trusts the same certificates as libpq.
 //!
-//! webpki judges them, as everywhere. It reads neither the certificates of version 1 that PostgreSQL's manual makes, nor takes
-//! one that is an authority for a server's, nor knows common names. Those are judged here.
+//! webpki does the verification where it can. It cannot parse the version 1 certificates that PostgreSQL's manual creates, rejects a CA certificate as a server certificate, and ignores common names. Those cases are handled here.
 
 use super::chain::{self, ParsedCertificate};
 use rustls::client::WebPkiServerVerifier;
@@ -13,7 +12,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use std::sync::Arc;
 
-/// Verifies what a mode asks for.
+/// Verifies a server certificate as strictly as the `sslmode` requires.
 #[derive(Debug)]
 pub struct CertificateVerifier {
     trusted: Option<TrustRoots>,
@@ -24,32 +23,32 @@ pub struct CertificateVerifier {
 struct TrustRoots {
     webpki: Arc<WebPkiServerVerifier>,
     roots: Vec<CertificateDer<'static>>,
-    names: bool,
+    check_hostname: bool,
 }
 
 impl CertificateVerifier {
-    /// Nothing: whoever answers is the server.
+    /// Creates a verifier that accepts any certificate.
     #[must_use]
-    pub fn of_nothing(provider: Arc<CryptoProvider>) -> Self {
+    pub fn accept_any(provider: Arc<CryptoProvider>) -> Self {
         Self { trusted: None, provider }
     }
 
-    /// That the server's certificate leads to one of these, or is one of them; with `names`, also that it has the server's name.
+    /// Creates a verifier that requires the server's certificate to chain to one of `roots`, or to be one of them. With `check_hostname`, it must also match the server's host name.
     ///
     /// # Errors
-    /// Certificates that cannot be trusted at all.
+    /// None of `roots` is usable as a trust anchor.
     pub fn new(
         roots: Vec<CertificateDer<'static>>,
-        names: bool,
+        check_hostname: bool,
         provider: Arc<CryptoProvider>,
     ) -> Result<Self, String> {
         let mut store = RootCertStore::empty();
-        let (_, unread) = store.add_parsable_certificates(roots.iter().cloned());
+        let (_, unparsable) = store.add_parsable_certificates(roots.iter().cloned());
         if store.is_empty() {
-            return Err(format!("no certificate that can be trusted ({unread} cannot be read)"));
+            return Err(format!("no certificate that can be trusted ({unparsable} cannot be read)"));
         }
         let webpki = WebPkiServerVerifier::builder_with_provider(Arc::new(store), provider.clone()).build();
-        Ok(Self { trusted: Some(TrustRoots { webpki: webpki.map_err(|e| e.to_string())?, roots, names }), provider })
+        Ok(Self { trusted: Some(TrustRoots { webpki: webpki.map_err(|e| e.to_string())?, roots, check_hostname }), provider })
     }
 }
 
@@ -57,24 +56,24 @@ impl TrustRoots {
     fn verify(
         &self,
         certificate: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         server: &ServerName<'_>,
         now: UnixTime,
         provider: &CryptoProvider,
     ) -> Result<(), Error> {
-        let judged = self.webpki.verify_server_cert(certificate, between, server, &[], now).map(|_| ());
-        match judged {
+        let result = self.webpki.verify_server_cert(certificate, intermediates, server, &[], now).map(|_| ());
+        match result {
             Ok(()) => return Ok(()),
-            // The name is checked last, so a certificate that fails by its name has passed everything else.
+            // The name is checked last, so a certificate with a name mismatch has passed all other checks.
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
             )) => {}
             Err(Error::InvalidCertificate(
                 CertificateError::Other(_) | CertificateError::BadEncoding | CertificateError::UnknownIssuer,
-            )) => chain::verify(certificate, between, &self.roots, now, provider)?,
+            )) => chain::verify(certificate, intermediates, &self.roots, now, provider)?,
             other => return other,
         }
-        if self.names { ParsedCertificate::new(certificate)?.is_named(server) } else { Ok(()) }
+        if self.check_hostname { ParsedCertificate::new(certificate)?.verify_hostname(server) } else { Ok(()) }
     }
 }
 
@@ -82,13 +81,13 @@ impl ServerCertVerifier for CertificateVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         server: &ServerName<'_>,
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         if let Some(trusted) = &self.trusted {
-            trusted.verify(certificate, between, server, now, &self.provider)?;
+            trusted.verify(certificate, intermediates, server, now, &self.provider)?;
         }
         Ok(ServerCertVerified::assertion())
     }
@@ -103,8 +102,8 @@ impl ServerCertVerifier for CertificateVerifier {
         match verify_tls12_signature(message, certificate, signature, algorithms) {
             Err(Error::InvalidCertificate(CertificateError::Other(_) | CertificateError::BadEncoding)) => {
                 let by_scheme = algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signature.scheme);
-                let fitting = by_scheme.flat_map(|(_, algorithms)| algorithms.iter().copied());
-                ParsedCertificate::new(certificate)?.signed(fitting, message, signature.signature())?;
+                let candidates = by_scheme.flat_map(|(_, algorithms)| algorithms.iter().copied());
+                ParsedCertificate::new(certificate)?.verify_signature(candidates, message, signature.signature())?;
                 Ok(HandshakeSignatureValid::assertion())
             }
             other => other,
@@ -120,7 +119,7 @@ impl ServerCertVerifier for CertificateVerifier {
         let algorithms = &self.provider.signature_verification_algorithms;
         match verify_tls13_signature(message, certificate, signature, algorithms) {
             Err(Error::InvalidCertificate(CertificateError::Other(_) | CertificateError::BadEncoding)) => {
-                let key = ParsedCertificate::new(certificate)?.key()?;
+                let key = ParsedCertificate::new(certificate)?.public_key()?;
                 verify_tls13_signature_with_raw_key(message, &key, signature, algorithms)
             }
             other => other,

@@ -1,5 +1,4 @@
-//! Certificates that webpki does not read: their signatures, their names, and whether they lead to an authority. What is not
-//! understood here is refused.
+//! Verification of the certificates that webpki cannot handle: their signatures, their names, and their chain to a CA. Anything that this module does not understand is rejected.
 
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{
@@ -16,66 +15,62 @@ use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage, KeyUsage, Subject
 use x509_cert::spki::{AlgorithmIdentifierOwned, ObjectIdentifier};
 use x509_cert::{Certificate, der};
 
-/// Authorities between a server's certificate and a trusted one.
-const BETWEEN_MAX: usize = 8;
+/// The maximum number of intermediate CAs between a server certificate and a trusted root.
+const INTERMEDIATES_MAX: usize = 8;
 
 /// X.520's commonName.
 const COMMON_NAME: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.3");
 const SERVER_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.1");
-const ANY_USE: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.29.37.0");
-/// Basic constraints, key usage, extended key usage and alternative names: critical ones of these are understood.
-const UNDERSTOOD: [ObjectIdentifier; 4] = [
+const ANY_EXTENDED_KEY_USAGE: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.29.37.0");
+/// The extensions that may be critical: basic constraints, key usage, extended key usage and subject alternative names.
+const SUPPORTED_EXTENSIONS: [ObjectIdentifier; 4] = [
     ObjectIdentifier::new_unwrap("2.5.29.19"),
     ObjectIdentifier::new_unwrap("2.5.29.15"),
     ObjectIdentifier::new_unwrap("2.5.29.37"),
     ObjectIdentifier::new_unwrap("2.5.29.17"),
 ];
 
-/// Whether a certificate leads to one of `roots`, or is one of them.
-///
-/// # Errors
-/// Why it is not trusted.
+/// Checks that a certificate chains to one of `roots`, or is one of them.
 pub fn verify(
     certificate: &CertificateDer<'_>,
-    between: &[CertificateDer<'_>],
+    intermediates: &[CertificateDer<'_>],
     roots: &[CertificateDer<'_>],
     now: UnixTime,
     provider: &CryptoProvider,
 ) -> Result<(), Error> {
-    let mut held = ParsedCertificate::new(certificate)?;
-    held.is_valid(now)?;
+    let mut current = ParsedCertificate::new(certificate)?;
+    current.check_validity(now)?;
     if roots.contains(certificate) {
         return Ok(());
     }
-    held.may_serve()?;
+    current.check_server_usage()?;
     let roots: Vec<ParsedCertificate> = roots.iter().filter_map(|root| ParsedCertificate::new(root).ok()).collect();
-    let mut between: Vec<ParsedCertificate> =
-        between.iter().filter_map(|one| ParsedCertificate::new(one).ok()).collect();
-    for below in 0..=BETWEEN_MAX {
-        let issued = |by: &ParsedCertificate| by.parsed.tbs_certificate.subject == held.parsed.tbs_certificate.issuer;
+    let mut intermediates: Vec<ParsedCertificate> =
+        intermediates.iter().filter_map(|one| ParsedCertificate::new(one).ok()).collect();
+    for depth in 0..=INTERMEDIATES_MAX {
+        let is_issuer = |by: &ParsedCertificate| by.parsed.tbs_certificate.subject == current.parsed.tbs_certificate.issuer;
         let mut issuers =
-            roots.iter().filter(|root| issued(root) && root.is_valid(now).is_ok() && root.is_understood().is_ok());
-        if issuers.any(|root| root.issued(&held, provider).is_ok()) {
+            roots.iter().filter(|root| is_issuer(root) && root.check_validity(now).is_ok() && root.check_extensions().is_ok());
+        if issuers.any(|root| root.verify_issued(&current, provider).is_ok()) {
             return Ok(());
         }
-        let next = between.iter().position(|one| {
-            issued(one)
-                && one.may_issue(below).is_ok()
-                && one.is_valid(now).is_ok()
-                && one.issued(&held, provider).is_ok()
+        let next = intermediates.iter().position(|one| {
+            is_issuer(one)
+                && one.check_intermediate(depth).is_ok()
+                && one.check_validity(now).is_ok()
+                && one.verify_issued(&current, provider).is_ok()
         });
         match next {
-            Some(next) => held = between.swap_remove(next),
+            Some(next) => current = intermediates.swap_remove(next),
             None => break,
         }
     }
     Err(CertificateError::UnknownIssuer.into())
 }
 
-/// What a login over TLS is bound to (RFC 5929, `tls-server-end-point`): a hash of the server's certificate, by the hash of its
-/// signature. Where that has none, there is nothing to bind to.
+/// Returns the channel binding data (RFC 5929, `tls-server-end-point`): the server's certificate, hashed with the hash function of its signature algorithm. `None` if that algorithm has no known hash function.
 #[must_use]
-pub fn end_point(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
+pub fn server_end_point(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
     let algorithm = ParsedCertificate::new(certificate).ok()?.parsed.signature_algorithm;
     match algorithm.oid.to_string().as_str() {
         // RSA and ECDSA, each with SHA-1 (which counts as SHA-256) and SHA-256.
@@ -91,67 +86,61 @@ pub fn end_point(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
 /// A certificate of any version.
 pub struct ParsedCertificate {
     parsed: Certificate,
-    /// What its signature is of.
-    signed: Vec<u8>,
+    /// The bytes that the certificate's signature covers.
+    signed_bytes: Vec<u8>,
 }
 
 impl ParsedCertificate {
-    /// Takes a certificate apart.
-    ///
-    /// # Errors
-    /// It is none.
+    /// Parses a DER-encoded certificate.
     pub fn new(certificate: &CertificateDer<'_>) -> Result<Self, Error> {
         let read = || -> der::Result<Self> {
             let parsed = Certificate::from_der(certificate)?;
             let mut reader = SliceReader::new(certificate)?;
-            let signed = reader.sequence(|inside| {
-                let signed = inside.tlv_bytes()?.to_vec();
+            let signed_bytes = reader.sequence(|inside| {
+                let signed_bytes = inside.tlv_bytes()?.to_vec();
                 inside.tlv_bytes()?;
                 inside.tlv_bytes()?;
-                Ok(signed)
+                Ok(signed_bytes)
             })?;
-            Ok(Self { parsed, signed })
+            Ok(Self { parsed, signed_bytes })
         };
         read().map_err(|_| CertificateError::BadEncoding.into())
     }
 
-    /// Its key, as rustls takes it.
+    /// Returns the public key in the form that rustls expects.
     ///
     /// # Errors
-    /// It cannot be written again.
-    pub fn key(&self) -> Result<SubjectPublicKeyInfoDer<'static>, Error> {
+    /// The key cannot be re-encoded.
+    pub fn public_key(&self) -> Result<SubjectPublicKeyInfoDer<'static>, Error> {
         let key = self.parsed.tbs_certificate.subject_public_key_info.to_der();
         Ok(key.map_err(|_| CertificateError::BadEncoding)?.into())
     }
 
-    /// Whether its key signed a message, by one of these algorithms.
-    ///
-    /// # Errors
-    /// It did not.
-    pub fn signed(
+    /// Checks that this certificate's key signed `message` with one of `algorithms`.
+    pub fn verify_signature(
         &self,
         algorithms: impl Iterator<Item = &'static dyn SignatureVerificationAlgorithm>,
         message: &[u8],
         signature: &[u8],
     ) -> Result<(), Error> {
         let key = &self.parsed.tbs_certificate.subject_public_key_info;
-        let kind = contents(&key.algorithm);
-        let mut fitting = algorithms.filter(|algorithm| *algorithm.public_key_alg_id() == *kind);
-        let fits = fitting.any(|algorithm| {
+        let key_algorithm = algorithm_id(&key.algorithm);
+        let mut candidates = algorithms.filter(|algorithm| *algorithm.public_key_alg_id() == *key_algorithm);
+        let is_verified = candidates.any(|algorithm| {
             algorithm.verify_signature(key.subject_public_key.raw_bytes(), message, signature).is_ok()
         });
-        if fits { Ok(()) } else { Err(CertificateError::BadSignature.into()) }
+        if is_verified { Ok(()) } else { Err(CertificateError::BadSignature.into()) }
     }
 
-    /// Whether it signed another certificate.
-    fn issued(&self, other: &Self, provider: &CryptoProvider) -> Result<(), Error> {
-        let how = contents(&other.parsed.signature_algorithm);
+    /// Checks that this certificate's key signed `other`.
+    fn verify_issued(&self, other: &Self, provider: &CryptoProvider) -> Result<(), Error> {
+        let signature_algorithm = algorithm_id(&other.parsed.signature_algorithm);
         let algorithms = provider.signature_verification_algorithms.all.iter().copied();
-        let fitting = algorithms.filter(|algorithm| *algorithm.signature_alg_id() == *how);
-        self.signed(fitting, &other.signed, other.parsed.signature.raw_bytes())
+        let candidates = algorithms.filter(|algorithm| *algorithm.signature_alg_id() == *signature_algorithm);
+        self.verify_signature(candidates, &other.signed_bytes, other.parsed.signature.raw_bytes())
     }
 
-    fn is_valid(&self, now: UnixTime) -> Result<(), Error> {
+    fn check_validity(&self, now: UnixTime) -> Result<(), Error> {
         let validity = self.parsed.tbs_certificate.validity;
         match now.as_secs() {
             now if now < validity.not_before.to_unix_duration().as_secs() => Err(CertificateError::NotValidYet.into()),
@@ -160,38 +149,38 @@ impl ParsedCertificate {
         }
     }
 
-    /// Whether it may be a server's.
-    fn may_serve(&self) -> Result<(), Error> {
-        self.is_understood()?;
+    /// Checks that the certificate may be used as a server certificate.
+    fn check_server_usage(&self) -> Result<(), Error> {
+        self.check_extensions()?;
         match self.extension::<ExtendedKeyUsage>()? {
-            Some(uses) if !uses.0.iter().any(|used| [SERVER_AUTH, ANY_USE].contains(used)) => {
+            Some(uses) if !uses.0.iter().any(|used| [SERVER_AUTH, ANY_EXTENDED_KEY_USAGE].contains(used)) => {
                 Err(CertificateError::InvalidPurpose.into())
             }
             _ => Ok(()),
         }
     }
 
-    /// Whether it may be an authority that is not trusted by itself, above so many others.
-    fn may_issue(&self, below: usize) -> Result<(), Error> {
-        self.is_understood()?;
-        let authority = self.extension::<BasicConstraints>()?.filter(|constraints| constraints.ca);
-        let deep = authority
-            .is_some_and(|authority| authority.path_len_constraint.is_none_or(|most| below <= usize::from(most)));
-        let signs = self.extension::<KeyUsage>()?.is_none_or(|usage| usage.key_cert_sign());
-        if self.parsed.tbs_certificate.version == Version::V3 && deep && signs {
+    /// Checks that the certificate may be an intermediate CA with `depth` other intermediates below it.
+    fn check_intermediate(&self, depth: usize) -> Result<(), Error> {
+        self.check_extensions()?;
+        let ca = self.extension::<BasicConstraints>()?.filter(|constraints| constraints.ca);
+        let allows_depth = ca
+            .is_some_and(|ca| ca.path_len_constraint.is_none_or(|max| depth <= usize::from(max)));
+        let may_sign = self.extension::<KeyUsage>()?.is_none_or(|usage| usage.key_cert_sign());
+        if self.parsed.tbs_certificate.version == Version::V3 && allows_depth && may_sign {
             Ok(())
         } else {
             Err(CertificateError::UnknownIssuer.into())
         }
     }
 
-    fn is_understood(&self) -> Result<(), Error> {
+    fn check_extensions(&self) -> Result<(), Error> {
         let extensions = self.parsed.tbs_certificate.extensions.iter().flatten();
-        // Constraints of names bind whether they are critical or not.
+        // Name constraints are binding even if they are not marked critical.
         let name_constraints = ObjectIdentifier::new_unwrap("2.5.29.30");
-        let strange =
-            |oid: &ObjectIdentifier, critical| *oid == name_constraints || critical && !UNDERSTOOD.contains(oid);
-        match extensions.into_iter().any(|extension| strange(&extension.extn_id, extension.critical)) {
+        let is_unsupported =
+            |oid: &ObjectIdentifier, critical| *oid == name_constraints || critical && !SUPPORTED_EXTENSIONS.contains(oid);
+        match extensions.into_iter().any(|extension| is_unsupported(&extension.extn_id, extension.critical)) {
             true => Err(CertificateError::UnhandledCriticalExtension.into()),
             false => Ok(()),
         }
@@ -202,25 +191,24 @@ impl ParsedCertificate {
         Ok(found.map(|(_, value)| value))
     }
 
-    /// Whether it has a server's name, as libpq reads it: the common name counts where no alternative name is of the kind of the
-    /// server's.
+    /// Checks the host name as libpq does: the common name is used only if there is no subject alternative name of the same kind (DNS name or IP address) as the server's name.
     ///
     /// # Errors
-    /// It has others, which are named.
-    pub fn is_named(&self, server: &ServerName<'_>) -> Result<(), Error> {
+    /// No name matches. The error lists the certificate's names.
+    pub fn verify_hostname(&self, server: &ServerName<'_>) -> Result<(), Error> {
         let text = server.to_str();
         let address = text.parse::<IpAddr>().ok();
-        let (mut names, mut common) = (Vec::new(), true);
+        let (mut names, mut use_common_name) = (Vec::new(), true);
         for name in self.extension::<SubjectAltName>()?.map(|names| names.0).unwrap_or_default() {
             match name {
                 GeneralName::DnsName(name) => {
-                    common &= address.is_some();
+                    use_common_name &= address.is_some();
                     names.push(name.to_string());
                 }
                 GeneralName::IpAddress(bytes) => {
-                    common &= address.is_none();
-                    let four = <[u8; 4]>::try_from(bytes.as_bytes()).map(IpAddr::from);
-                    let found = four.or_else(|_| <[u8; 16]>::try_from(bytes.as_bytes()).map(IpAddr::from));
+                    use_common_name &= address.is_none();
+                    let ipv4 = <[u8; 4]>::try_from(bytes.as_bytes()).map(IpAddr::from);
+                    let found = ipv4.or_else(|_| <[u8; 16]>::try_from(bytes.as_bytes()).map(IpAddr::from));
                     if found.is_ok() && found.ok() == address {
                         return Ok(());
                     }
@@ -229,10 +217,10 @@ impl ParsedCertificate {
                 _ => {}
             }
         }
-        if common {
+        if use_common_name {
             names.extend(self.common_name());
         }
-        if names.iter().any(|name| fits(name, &text)) {
+        if names.iter().any(|name| name_matches(name, &text)) {
             return Ok(());
         }
         let expected = server.to_owned();
@@ -250,18 +238,18 @@ impl ParsedCertificate {
     }
 }
 
-/// Whether a certificate's name is a server's; `*.` stands for one part.
-fn fits(name: &str, server: &str) -> bool {
+/// Whether a certificate's name matches a server's name. `*.` matches one label.
+fn name_matches(name: &str, server: &str) -> bool {
     let server = server.trim_end_matches('.');
-    let below = |domain: &str| server.split_once('.').is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(domain));
+    let is_subdomain_of = |domain: &str| server.split_once('.').is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(domain));
     name.eq_ignore_ascii_case(server)
         || name
             .strip_prefix("*.")
-            .is_some_and(|domain| domain.contains('.') && server.parse::<IpAddr>().is_err() && below(domain))
+            .is_some_and(|domain| domain.contains('.') && server.parse::<IpAddr>().is_err() && is_subdomain_of(domain))
 }
 
-/// An algorithm as rustls compares it: without the frame around it.
-fn contents(algorithm: &AlgorithmIdentifierOwned) -> Vec<u8> {
+/// Encodes an algorithm identifier as rustls compares it: without the outer DER tag and length.
+fn algorithm_id(algorithm: &AlgorithmIdentifierOwned) -> Vec<u8> {
     let encoded = algorithm.to_der().unwrap_or_default();
     AnyRef::from_der(&encoded).map(|any| any.value().to_vec()).unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! The exact types of columns, and whether a column of one type keeps the values of another unchanged.
+//! The exact types of columns, and whether a column of one type stores the values of another type unchanged.
 
 use super::{Failure, Sql};
 use serde::{Deserialize, Serialize};
@@ -9,9 +9,9 @@ const VARHDRSZ: i32 = 4;
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ColumnType {
-    /// As SQL writes it, with precision or length.
+    /// The type in SQL syntax, with precision or length.
     pub sql: String,
-    /// What it consists of, with domains, arrays and composite types resolved.
+    /// The scalar types that it consists of, with domains, arrays and composite types resolved.
     pub scalars: Vec<Scalar>,
 }
 
@@ -19,20 +19,17 @@ pub struct ColumnType {
 pub struct Scalar {
     /// `pg_type.typname`; `enum` for every enum.
     pub name: String,
-    /// -1 where there is none.
+    /// The type modifier, or -1 if there is none.
     pub modifier: i32,
-    /// The attributes that lead to it in a composite type; else empty.
+    /// The attribute path to this scalar within a composite type, otherwise empty.
     pub attribute: String,
 }
 
 /// The types of a table's columns, keyed by column name.
 pub type ColumnTypes = BTreeMap<String, ColumnType>;
 
-/// The columns of these tables, by the tables' OIDs.
-///
-/// # Errors
-/// The server's error.
-pub async fn of_tables(sql: &mut Sql, tables: &[u32]) -> Result<HashMap<u32, ColumnTypes>, Failure> {
+/// Reads the column types of these tables, keyed by table OID.
+pub async fn read_column_types(sql: &mut Sql, tables: &[u32]) -> Result<HashMap<u32, ColumnTypes>, Failure> {
     let query = "
         WITH RECURSIVE used AS MATERIALIZED (
             SELECT attrelid, attname, atttypid, atttypmod FROM pg_catalog.pg_attribute
@@ -70,36 +67,35 @@ pub async fn of_tables(sql: &mut Sql, tables: &[u32]) -> Result<HashMap<u32, Col
 }
 
 impl ColumnType {
-    /// Whether a column of this type may silently store something else than a value of the `source` type. A value that
-    /// the server refuses with an error does not count.
+    /// Whether a column of this type may silently alter a value of the `source` type. A value that the server rejects with an error does not count.
     #[must_use]
     pub fn may_round(&self, source: &Self) -> bool {
         match (&self.scalars[..], &source.scalars[..]) {
-            ([held], _) if held.is_text() => false,
-            (held, source) if held.len() == source.len() => {
-                // A record's text has no names, so another order crosses the values.
+            ([target], _) if target.is_text() => false,
+            (target, source) if target.len() == source.len() => {
+                // The text form of a record has no attribute names, so a different order swaps the values.
                 let is_moved = |h: &Scalar, s: &Scalar| {
-                    h.attribute != s.attribute && held.iter().any(|other| other.attribute == s.attribute)
+                    h.attribute != s.attribute && target.iter().any(|other| other.attribute == s.attribute)
                 };
-                held.iter().zip(source).any(|(h, s)| !h.keeps(s) || is_moved(h, s))
+                target.iter().zip(source).any(|(h, s)| !h.preserves(s) || is_moved(h, s))
             }
-            // The server refuses a record with another number of attributes.
+            // The server rejects a record with a different number of attributes.
             _ => false,
         }
     }
 }
 
 impl Scalar {
-    /// Values that are too long for a `varchar` are refused when they are written.
+    /// Whether the type stores any text unchanged. A value that is too long for a `varchar` is rejected when it is written.
     fn is_text(&self) -> bool {
         matches!(&*self.name, "text" | "varchar" | "citext" | "enum")
     }
 
-    /// Digits after the decimal point; `i32::MAX` where any number is kept.
+    /// The number of digits after the decimal point, or `i32::MAX` if it is unlimited.
     fn scale(&self) -> i32 {
         match &*self.name {
             "int2" | "int4" | "int8" | "date" => 0,
-            // Eleven bits with a sign.
+            // The scale is a signed 11-bit number.
             "numeric" if self.modifier >= VARHDRSZ => (((self.modifier - VARHDRSZ) & 0x7ff) ^ 1024) - 1024,
             "timestamp" | "timestamptz" | "time" | "timetz" | "interval" if self.modifier < 0 => 6,
             "timestamp" | "timestamptz" | "time" | "timetz" | "interval" => (self.modifier & 0xffff).min(6),
@@ -112,7 +108,7 @@ impl Scalar {
         (self.modifier >> 16) & 0x7fff
     }
 
-    fn keeps(&self, source: &Self) -> bool {
+    fn preserves(&self, source: &Self) -> bool {
         let has_digits = self.scale() >= source.scale();
         match (&*source.name, &*self.name) {
             _ if self.is_text() => true,
@@ -133,7 +129,7 @@ impl Scalar {
 mod tests {
     use super::*;
 
-    fn of(name: &str, modifier: i32) -> ColumnType {
+    fn scalar_type(name: &str, modifier: i32) -> ColumnType {
         ColumnType {
             sql: String::new(),
             scalars: vec![Scalar { name: name.into(), modifier, attribute: String::new() }],
@@ -141,24 +137,24 @@ mod tests {
     }
 
     fn numeric(precision: i32, scale: i32) -> ColumnType {
-        of("numeric", (precision << 16 | scale & 0x7ff) + VARHDRSZ)
+        scalar_type("numeric", (precision << 16 | scale & 0x7ff) + VARHDRSZ)
     }
 
     #[test]
-    fn the_first_of_each_pair_rounds_the_second_and_not_the_other_way_round() {
-        let interval_day = of("interval", 8 << 16 | 0xffff);
+    fn narrower_types_round_wider_ones_but_not_vice_versa() {
+        let interval_day = scalar_type("interval", 8 << 16 | 0xffff);
         let pairs = [
             (numeric(8, 2), numeric(12, 4)),
-            (numeric(8, 2), of("numeric", -1)),
-            (numeric(8, -2), of("int4", -1)),
-            (of("date", -1), of("timestamptz", -1)),
-            (of("float4", -1), of("float8", -1)),
-            (of("timestamp", 0), of("timestamp", -1)),
-            (of("time", 3), of("time", 6)),
-            (interval_day, of("interval", -1)),
-            (of("float8", -1), of("int8", -1)),
-            (of("int4", -1), of("text", -1)),
-            (of("bpchar", 9), of("varchar", 9)),
+            (numeric(8, 2), scalar_type("numeric", -1)),
+            (numeric(8, -2), scalar_type("int4", -1)),
+            (scalar_type("date", -1), scalar_type("timestamptz", -1)),
+            (scalar_type("float4", -1), scalar_type("float8", -1)),
+            (scalar_type("timestamp", 0), scalar_type("timestamp", -1)),
+            (scalar_type("time", 3), scalar_type("time", 6)),
+            (interval_day, scalar_type("interval", -1)),
+            (scalar_type("float8", -1), scalar_type("int8", -1)),
+            (scalar_type("int4", -1), scalar_type("text", -1)),
+            (scalar_type("bpchar", 9), scalar_type("varchar", 9)),
         ];
         for (narrow, wide) in pairs {
             assert!(narrow.may_round(&wide) && !wide.may_round(&narrow), "{narrow:?} and {wide:?}");
@@ -166,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn attributes_in_another_order_cross_their_values() {
+    fn reordered_attributes_swap_values() {
         let record = |attributes: [&str; 2]| {
             let scalar = |attribute: &str| Scalar { name: "int4".into(), modifier: -1, attribute: attribute.into() };
             ColumnType { sql: String::new(), scalars: attributes.map(scalar).into() }
@@ -176,9 +172,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_refused_is_not_rounded() {
-        assert!(!of("int4", -1).may_round(&of("int8", -1)));
+    fn rejected_values_do_not_count_as_rounded() {
+        assert!(!scalar_type("int4", -1).may_round(&scalar_type("int8", -1)));
         assert!(!numeric(8, 2).may_round(&numeric(12, 2)));
-        assert!(!of("timestamp", 6).may_round(&of("timestamp", -1)));
+        assert!(!scalar_type("timestamp", 6).may_round(&scalar_type("timestamp", -1)));
     }
 }

@@ -1,4 +1,4 @@
-//! A server and its database, as the configuration names them.
+//! The connection target: a server and its database, as the configuration specifies them.
 
 use super::parameters::{HostAddress, Parameters};
 use super::tls::Tls;
@@ -14,42 +14,42 @@ use tokio_postgres::config::Host;
 #[derive(Clone)]
 pub struct Target {
     name: String,
-    pub(super) said: Parameters,
-    pub(super) places: Vec<HostAddress>,
+    pub(super) parameters: Parameters,
+    pub(super) hosts: Vec<HostAddress>,
     tls: Tls,
     pub(super) password_file: Option<PathBuf>,
-    /// Only a server that takes writes will do.
-    pub(super) primary: bool,
-    /// How long one login may take.
-    pub(super) patience: Duration,
-    /// Texts are read as they are stored.
+    /// Whether only a server that accepts writes is acceptable.
+    pub(super) require_primary: bool,
+    /// The timeout for one connection attempt, including the login.
+    pub(super) connect_timeout: Duration,
+    /// Whether text is read as it is stored, without encoding conversion.
     raw: Arc<AtomicBool>,
 }
 
 impl Target {
-    /// From an entry's `name, url, password_file`. The URL takes libpq's parameters.
+    /// Creates a target from the `name`, `url` and `password_file` of a configuration entry. The URL accepts libpq's parameters.
     ///
     /// # Errors
-    /// What is wrong with the URL.
+    /// The URL is invalid, or a TLS file that it names is unusable.
     pub fn parse(name: &str, url: &str, password_file: Option<PathBuf>) -> Result<Self, String> {
-        let said = Parameters::of(url, &|name| std::env::var(name).ok()).map_err(|what| format!("the URL {what}"))?;
-        let places = said.places().map_err(|what| format!("the URL {what}"))?;
-        if said.text("user").is_none() {
+        let parameters = Parameters::from_url(url, &|name| std::env::var(name).ok()).map_err(|what| format!("the URL {what}"))?;
+        let hosts = parameters.host_addresses().map_err(|what| format!("the URL {what}"))?;
+        if parameters.text("user").is_none() {
             return Err("the URL names no user".into());
         }
-        let tls = Tls::new(&said)?;
-        // One server and its standbys: whoever takes writes is the one that is meant.
-        let wanted = said.text("target_session_attrs").is_some_and(|wanted| wanted != "any");
-        let seconds = said.text("connect_timeout").and_then(|text| text.parse().ok()).filter(|seconds| *seconds > 0);
-        let patience = seconds.map_or(limits::CONNECT_TIMEOUT, Duration::from_secs);
+        let tls = Tls::new(&parameters)?;
+        // Several hosts are a primary and its standbys: the one that accepts writes is used.
+        let wants_primary = parameters.text("target_session_attrs").is_some_and(|wanted| wanted != "any");
+        let seconds = parameters.text("connect_timeout").and_then(|text| text.parse().ok()).filter(|seconds| *seconds > 0);
+        let connect_timeout = seconds.map_or(limits::CONNECT_TIMEOUT, Duration::from_secs);
         Ok(Self {
             name: name.to_owned(),
-            primary: wanted || places.len() > 1,
-            said,
-            places,
+            require_primary: wants_primary || hosts.len() > 1,
+            parameters,
+            hosts,
             tls,
             password_file,
-            patience,
+            connect_timeout,
             raw: Arc::default(),
         })
     }
@@ -59,49 +59,48 @@ impl Target {
         &self.name
     }
 
-    /// The server as messages name it: `shard-a (10.0.0.1:5432/app)`.
+    /// Returns the server's label for messages: `shard-a (10.0.0.1:5432/app)`.
     #[must_use]
     pub fn label(&self) -> Server {
-        let servers: Vec<String> = self.places.iter().map(ToString::to_string).collect();
+        let servers: Vec<String> = self.hosts.iter().map(ToString::to_string).collect();
         let label = format!("{} ({}/{})", self.name, servers.join(","), self.database());
         Server { name: self.name.clone(), label }
     }
 
     /// The hosts of the URL, each with its port.
     pub fn servers(&self) -> impl Iterator<Item = (&Host, u16)> {
-        self.places.iter().map(|place| (&place.host, place.port))
+        self.hosts.iter().map(|address| (&address.host, address.port))
     }
 
-    /// Whether and how a connection that is made now is encrypted: files of certificates are read again, because they are
-    /// renewed while the daemon runs. While one of them is being written, those of the start count.
+    /// Returns the TLS settings for a new connection. Certificate files are reloaded, because they may be renewed while the daemon runs. If loading fails because a file is being written, the settings from startup are used.
     #[must_use]
     pub fn tls(&self) -> Tls {
-        let named = ["sslrootcert", "sslcert"].iter().any(|name| self.said.text(name).is_some());
-        let renewed = (named && self.tls.client.is_some()).then(|| Tls::new(&self.said).ok()).flatten();
+        let has_files = ["sslrootcert", "sslcert"].iter().any(|name| self.parameters.text(name).is_some());
+        let renewed = (has_files && self.tls.client.is_some()).then(|| Tls::new(&self.parameters).ok()).flatten();
         renewed.unwrap_or_else(|| self.tls.clone())
     }
 
-    /// Whether texts are to be read as they are stored, because the server cannot say some of them in UTF-8.
+    /// Whether text must be read as it is stored, because the server cannot convert some of it to UTF-8.
     #[must_use]
-    pub fn is_read_raw(&self) -> bool {
+    pub fn reads_raw_text(&self) -> bool {
         self.raw.load(Ordering::Relaxed)
     }
 
-    /// From here on texts are read as they are stored. Answers whether they were not before.
+    /// Switches to reading text as it is stored. Returns whether this changed the mode.
     #[must_use]
-    pub fn read_raw(&self) -> bool {
+    pub fn enable_raw_text(&self) -> bool {
         !self.raw.swap(true, Ordering::Relaxed)
     }
 
     /// The user who logs in.
     #[must_use]
     pub fn user(&self) -> &str {
-        self.said.text("user").unwrap_or_default()
+        self.parameters.text("user").unwrap_or_default()
     }
 
     #[must_use]
     pub fn database(&self) -> &str {
-        self.said.text("dbname").unwrap_or_else(|| self.user())
+        self.parameters.text("dbname").unwrap_or_else(|| self.user())
     }
 }
 
@@ -121,14 +120,14 @@ mod tests {
     }
 
     #[test]
-    fn files_that_are_not_there_are_named() {
-        for (text, named) in [
+    fn errors_name_missing_files() {
+        for (text, expected) in [
             ("sslmode=verify-ca&sslrootcert=/no/such.crt", "sslrootcert /no/such.crt"),
             ("sslcert=/no/such.crt&sslkey=/no/such.key", "sslcert /no/such.crt"),
             ("sslcert=/no/such.crt", "sslkey"),
         ] {
             let error = Target::parse("a", &format!("postgres://u@h/db?{text}"), None).err().unwrap();
-            assert!(error.contains(named), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

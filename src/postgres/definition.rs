@@ -1,30 +1,30 @@
-//! A published table as its source defines it now. The replica is compared with this.
+//! The current definition of a published table at its source. The replica's table is compared with it.
 
 use super::column_types::ColumnType;
 use crate::record::Column;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TableDefinition {
-    /// `schema.table`, as the replica calls it.
+    /// The name on the replica, as `schema.table`.
     pub name: String,
     pub columns: Vec<ColumnDefinition>,
     pub partition: Option<Partition>,
-    /// Its UNLOGGED partitions, as SQL takes them: their changes are not sent.
+    /// The quoted names of its UNLOGGED partitions, whose changes are not replicated.
     pub unlogged: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ColumnDefinition {
-    /// As the transaction log describes it.
+    /// The column as the transaction log describes it.
     pub column: Column,
     pub exact: ColumnType,
-    /// The statement that creates its type, unless that is built in.
+    /// The statement that creates the column's type, unless the type is built in.
     pub create_type: Option<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Partition {
-    /// The partitioned table, as the replica calls it.
+    /// The partitioned table's name on the replica.
     pub parent: String,
     /// `FOR VALUES …` or `DEFAULT`.
     pub bound: String,

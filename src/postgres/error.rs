@@ -1,19 +1,19 @@
-//! What a server, or the way to it, said.
+//! Errors from a server or from the connection to it.
 
 use super::quote;
 use std::fmt;
 
-/// What a server or the way to it said.
+/// An error reported by a server, or a connection failure.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
-    /// The SQLSTATE; empty where the connection failed instead.
+    /// The SQLSTATE, or empty for a connection failure.
     pub code: String,
-    /// The message, with detail and hint, but no value of a row: it is logged and shown.
+    /// The message with detail and hint. It contains no row values, because it is logged and displayed.
     pub message: String,
     pub origin: Box<Origin>,
 }
 
-/// The fields of an error that are the same in every language. Each is empty where the server did not send it.
+/// The fields of an error that do not depend on the server's language. Each is empty if the server did not send it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Origin {
     /// The function in the server's source code that raised it.
@@ -25,12 +25,12 @@ pub struct Origin {
 }
 
 impl Failure {
-    /// A connection that failed.
-    pub fn lost(what: impl fmt::Display) -> Self {
-        Self::new("", what.to_string())
+    /// Creates a connection failure.
+    pub fn connection(cause: impl fmt::Display) -> Self {
+        Self::new("", cause.to_string())
     }
 
-    /// An error that untorn finds itself, under the SQLSTATE that describes it.
+    /// Creates an error that untorn detected itself, with the SQLSTATE that describes it.
     pub fn new(code: &str, message: impl Into<String>) -> Self {
         Self { code: code.to_owned(), message: message.into(), origin: Box::default() }
     }
@@ -45,6 +45,6 @@ impl Failure {
 
 impl From<std::io::Error> for Failure {
     fn from(error: std::io::Error) -> Self {
-        Self::lost(error)
+        Self::connection(error)
     }
 }

@@ -1,166 +1,162 @@
-//! Who is asked for a session, in which order and in which ways, until one is there: as libpq does it.
+//! Opens a session by trying the hosts and TLS modes in the same order as libpq.
 
 use super::connect::Target;
 use super::error::Failure;
-use super::methods::Methods;
+use super::require_auth::RequireAuth;
 use super::parameters::{HostAddress, Parameters};
 use super::password::{self, PasswordLookup};
 use super::socket::{Socket, Wire};
-use super::tls::Way;
+use super::tls::Transport;
 use std::future::Future;
 use tokio::net::TcpStream;
 
-/// What one logs in with.
+/// The credentials and options for logging in.
 pub struct Login {
     pub user: String,
     pub database: String,
-    /// The password of now: it may be changed while the daemon runs. Where there is none, why.
+    /// The current password, which may change while the daemon runs, or the reason why there is none.
     pub password: Result<Vec<u8>, String>,
-    /// Command-line options for the server; some services find the database by them.
+    /// Command-line options for the server. Some hosted services use them to route to the database.
     pub options: Option<String>,
     /// Whether the login is bound to the server's certificate.
     pub binding: BindingMode,
 }
 
-/// `channel_binding`.
+/// The value of libpq's `channel_binding`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BindingMode {
     Disable,
-    /// Where it is possible.
+    /// Use channel binding if possible.
     Prefer,
     Require,
 }
 
 impl Login {
-    pub(super) fn binding(said: &Parameters) -> BindingMode {
-        match said.text("channel_binding") {
+    pub(super) fn binding(parameters: &Parameters) -> BindingMode {
+        match parameters.text("channel_binding") {
             Some("disable") => BindingMode::Disable,
             Some("require") => BindingMode::Require,
             _ => BindingMode::Prefer,
         }
     }
 
-    /// The password that a server asks for.
+    /// Returns the password for a server that requests one.
     ///
     /// # Errors
-    /// There is none.
+    /// No password is configured.
     pub fn password(&self) -> Result<&[u8], Failure> {
-        let none = |why: &String| Failure {
+        let missing = |why: &String| Failure {
             origin: Box::default(),
             code: "28P01".into(),
             message: format!("the server asks for a password, and none is given{why}"),
         };
-        self.password.as_deref().map_err(none)
+        self.password.as_deref().map_err(missing)
     }
 }
 
-/// A session of some kind.
+/// A kind of session that can log in over a connection.
 pub trait Session: Sized + Send {
-    /// What a TCP connection is read through.
-    fn over(tcp: TcpStream) -> Box<dyn Socket> {
+    /// Wraps a TCP connection in the socket that this kind of session reads from.
+    fn wrap_tcp(tcp: TcpStream) -> Box<dyn Socket> {
         Box::new(tcp)
     }
 
     fn log_in(wire: Wire, login: &Login) -> impl Future<Output = Result<Self, Failure>> + Send;
 
-    /// The process that the login was told to be served by.
-    fn process(&self) -> i32;
+    /// The backend process ID that the server reported at login.
+    fn backend_pid(&self) -> i32;
 
-    /// Runs one statement, and answers the first column of its row.
-    fn ask(&mut self, sql: &str) -> impl Future<Output = Result<Option<String>, Failure>> + Send;
+    /// Runs one statement and returns the first column of its row.
+    fn query_value(&mut self, sql: &str) -> impl Future<Output = Result<Option<String>, Failure>> + Send;
 }
 
-/// What a session says of itself: the process that serves it, and whether that is a standby's.
-const WHO: &str =
+/// Queries the session's backend process ID and whether the server is a standby.
+const IDENTIFY_BACKEND: &str =
     "SELECT pg_catalog.pg_backend_pid() || CASE WHEN pg_catalog.pg_is_in_recovery() THEN ' standby' ELSE '' END";
 
 impl Target {
-    /// Opens a session with the first server that grants one; of several, with the one that takes writes. Answers it with the
-    /// process that serves it.
-    ///
-    /// # Errors
-    /// Why there is none.
+    /// Opens a session with the first host that accepts one. If there are several hosts, it must be the primary. Returns the session and its backend process ID.
     pub async fn open<S: Session>(&self) -> Result<(S, i32), Failure> {
         let tls = self.tls();
-        let mut refused: Vec<(&HostAddress, Failure)> = Vec::new();
-        for place in &self.places {
-            let login = self.login(place).await;
-            for (number, way) in tls.ways.iter().enumerate() {
-                let entering = async {
-                    let mut wire = Wire::connect(place, *way, &tls, S::over).await?;
-                    wire.methods = self.said.text("require_auth").and_then(|text| Methods::parse(text).ok());
+        let mut failures: Vec<(&HostAddress, Failure)> = Vec::new();
+        for host in &self.hosts {
+            let login = self.login(host).await;
+            for (attempt, transport) in tls.transports.iter().enumerate() {
+                let connecting = async {
+                    let mut wire = Wire::connect(host, *transport, &tls, S::wrap_tcp).await?;
+                    wire.require_auth = self.parameters.text("require_auth").and_then(|text| RequireAuth::parse(text).ok());
                     let encrypted = wire.encrypted;
-                    // Rules of `pg_hba.conf` may let in only who comes the other way.
-                    let other_way = |failure: Failure| {
-                        let may_help = failure.code == "28000" && encrypted == (*way != Way::Plain);
-                        (failure, may_help)
+                    // `pg_hba.conf` may allow the login only with the other transport (with or without TLS).
+                    let with_retry_hint = |failure: Failure| {
+                        let should_retry = failure.code == "28000" && encrypted == (*transport != Transport::Plain);
+                        (failure, should_retry)
                     };
-                    let mut session = S::log_in(wire, &login).await.map_err(other_way)?;
-                    let who = session.ask(WHO).await.map_err(|failure| (failure, false))?.unwrap_or_default();
-                    Ok((session, who))
+                    let mut session = S::log_in(wire, &login).await.map_err(with_retry_hint)?;
+                    let backend = session.query_value(IDENTIFY_BACKEND).await.map_err(|failure| (failure, false))?.unwrap_or_default();
+                    Ok((session, backend))
                 };
-                let entered = tokio::time::timeout(self.patience, entering).await;
-                let (failure, may_help) = match entered {
-                    Ok(Ok((_, who))) if self.primary && who.ends_with("standby") => {
-                        (Failure::lost("a standby, which takes no writes"), false)
+                let result = tokio::time::timeout(self.connect_timeout, connecting).await;
+                let (failure, should_retry) = match result {
+                    Ok(Ok((_, backend))) if self.require_primary && backend.ends_with("standby") => {
+                        (Failure::connection("a standby, which takes no writes"), false)
                     }
-                    Ok(Ok((session, who))) => {
-                        let process = who.split(' ').next().and_then(|process| process.parse().ok());
-                        return Ok((session, process.unwrap_or_default()));
+                    Ok(Ok((session, backend))) => {
+                        let pid = backend.split(' ').next().and_then(|process| process.parse().ok());
+                        return Ok((session, pid.unwrap_or_default()));
                     }
                     Ok(Err(failure)) => failure,
-                    Err(_) => (Failure::lost("the server does not answer"), false),
+                    Err(_) => (Failure::connection("the server does not answer"), false),
                 };
-                match refused.last_mut().filter(|(at, _)| number > 0 && *at == place) {
-                    Some((_, before)) => {
-                        let then = if *way == Way::Plain { "without TLS" } else { "over TLS" };
-                        before.message = format!("{}; {then}: {}", before.message, failure.message);
+                match failures.last_mut().filter(|(at, _)| attempt > 0 && *at == host) {
+                    Some((_, previous)) => {
+                        let then = if *transport == Transport::Plain { "without TLS" } else { "over TLS" };
+                        previous.message = format!("{}; {then}: {}", previous.message, failure.message);
                     }
-                    None => refused.push((place, failure)),
+                    None => failures.push((host, failure)),
                 }
-                if !may_help {
+                if !should_retry {
                     break;
                 }
             }
         }
-        Err(self.refusal(refused))
+        Err(self.combine_failures(failures))
     }
 
-    fn refusal(&self, mut refused: Vec<(&HostAddress, Failure)>) -> Failure {
-        if refused.len() < 2 {
-            return refused.pop().map_or_else(|| Failure::lost("the URL names no host"), |(_, failure)| failure);
+    fn combine_failures(&self, mut failures: Vec<(&HostAddress, Failure)>) -> Failure {
+        if failures.len() < 2 {
+            return failures.pop().map_or_else(|| Failure::connection("the URL names no host"), |(_, failure)| failure);
         }
-        // What a server said tells more than one that is away.
-        let code = refused.iter().rev().map(|(_, failure)| failure.code.clone()).find(|code| !code.is_empty());
-        let each = refused.iter().map(|(place, failure)| format!("{place}: {}", failure.message));
+        // An SQLSTATE from a server is more informative than a connection failure.
+        let code = failures.iter().rev().map(|(_, failure)| failure.code.clone()).find(|code| !code.is_empty());
+        let each = failures.iter().map(|(host, failure)| format!("{host}: {}", failure.message));
         let each: Vec<String> = each.collect();
         Failure::new(&code.unwrap_or_default(), format!("no host takes writes ({})", each.join("; ")))
     }
 
-    async fn login(&self, place: &HostAddress) -> Login {
+    async fn login(&self, host: &HostAddress) -> Login {
         Login {
             user: self.user().to_owned(),
             database: self.database().to_owned(),
-            password: self.password(place).await,
-            options: self.said.text("options").map(str::to_owned),
-            binding: Login::binding(&self.said),
+            password: self.password(host).await,
+            options: self.parameters.text("options").map(str::to_owned),
+            binding: Login::binding(&self.parameters),
         }
     }
 
-    /// The URL's password, then that of the configuration's file, then what the environment and libpq's file have.
-    async fn password(&self, place: &HostAddress) -> Result<Vec<u8>, String> {
-        if let Some(path) = self.password_file.as_deref().filter(|_| !self.said.in_url) {
-            let mut read = tokio::fs::read(path).await.map_err(|error| format!(" ({}: {error})", path.display()))?;
-            while read.last().is_some_and(|byte| b"\r\n".contains(byte)) {
-                read.pop();
+    /// Looks up the password: first in the URL, then in the configured `password_file`, then in the service or the environment, then in libpq's password file.
+    async fn password(&self, host: &HostAddress) -> Result<Vec<u8>, String> {
+        if let Some(path) = self.password_file.as_deref().filter(|_| !self.parameters.password_in_url) {
+            let mut contents = tokio::fs::read(path).await.map_err(|error| format!(" ({}: {error})", path.display()))?;
+            while contents.last().is_some_and(|byte| b"\r\n".contains(byte)) {
+                contents.pop();
             }
-            return Ok(read);
+            return Ok(contents);
         }
-        if let Some(password) = self.said.password() {
+        if let Some(password) = self.parameters.password() {
             return Ok(password.to_vec());
         }
-        let Some(path) = self.said.file("passfile") else { return Err(String::new()) };
-        match password::find(path, place, self.database(), self.user()).await {
+        let Some(path) = self.parameters.file("passfile") else { return Err(String::new()) };
+        match password::find(path, host, self.database(), self.user()).await {
             PasswordLookup::Password(password) => Ok(password),
             PasswordLookup::None(why) => Err(format!(" ({why})")),
         }

@@ -1,22 +1,21 @@
-//! How a PostgreSQL server is reached: by libpq's words, over TLS where asked for, with a session that moves its own
-//! bytes. Sources and replicas share it; what a failure means to each stands with them.
+//! Connections to PostgreSQL servers: libpq-compatible parameters, optional TLS, and a session that drives its own I/O. Sources and replicas share this module; each of them interprets failures in its own module.
 
 pub mod catalog_version;
 mod certificate;
 mod chain;
 pub mod column_types;
 pub mod connect;
-pub mod copied;
+pub mod copy_text;
 pub mod definition;
 pub mod error;
 pub mod login;
-mod methods;
+mod require_auth;
 mod open_sql;
 pub mod parameters;
 mod password;
 pub mod pool;
 pub mod raw;
-mod said;
+mod server_message;
 mod service;
 pub mod settings;
 pub mod socket;
@@ -26,7 +25,7 @@ pub mod tls;
 
 pub use connect::Target;
 pub use error::Failure;
-pub use said::Said;
+pub use server_message::ServerMessage;
 pub use sql::Sql;
 
 use crate::record::Key;
@@ -34,48 +33,44 @@ use crate::record::Key;
 /// What `untorn check --connect` found on a server.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Finding {
-    /// Whether nothing works until it is mended; otherwise it is only worth a mention.
-    pub fault: bool,
-    /// The server and what is the matter with it, one line.
+    /// Whether this is an error that must be fixed before anything works. Otherwise it is only a warning.
+    pub is_error: bool,
+    /// One line that names the server and describes the problem.
     pub text: String,
-    /// The SQL that mends it, statements that can be run as they stand, one a line; empty where SQL does not.
+    /// Ready-to-run SQL that fixes the problem, one statement per line. Empty if SQL cannot fix it.
     pub sql: String,
 }
 
-/// The version of Citus in the session's database, if it has that extension.
-///
-/// # Errors
-/// What the server said.
+/// Returns the version of Citus in the session's database, if the extension is installed.
 pub async fn citus_version(sql: &mut Sql) -> Result<Option<String>, Failure> {
     sql.text("SELECT extversion FROM pg_catalog.pg_extension WHERE extname = 'citus'").await
 }
 
-/// An identifier as SQL takes it.
+/// Quotes an identifier for SQL.
 #[must_use]
 pub fn quote(identifier: &str) -> String {
     format!("\"{}\"", identifier.replace('"', "\"\""))
 }
 
-/// A text literal as SQL takes it, whatever `standard_conforming_strings` says.
+/// Quotes a string literal for SQL, independently of `standard_conforming_strings`.
 #[must_use]
 pub fn literal(text: &str) -> String {
     let escape = if text.contains('\\') { "E" } else { "" };
     format!("{escape}'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
 }
 
-/// A literal of these bytes, which only a database without an encoding takes where they are no UTF-8.
-fn literal_of(bytes: &[u8]) -> String {
+/// Quotes bytes as a string literal. If they are not UTF-8, only a `SQL_ASCII` database accepts the literal.
+fn bytes_literal(bytes: &[u8]) -> String {
     let escaped = |bytes: &[u8]| bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect::<String>();
     std::str::from_utf8(bytes).map_or_else(|_| format!("E'{}'", escaped(bytes)), literal)
 }
 
-/// A condition that holds for the rows with these keys, in these quoted columns. The values are literals of no type yet,
-/// which take the columns'.
+/// Builds a condition that matches the rows with these keys. `columns` must be quoted already. The values are untyped literals, so they take on the column types.
 #[must_use]
-pub fn one_of(columns: &[String], keys: &[Key]) -> String {
+pub fn key_condition(columns: &[String], keys: &[Key]) -> String {
     let row = |key: &Key| {
         let texts = key.columns()?;
-        let values: Vec<String> = texts.iter().map(|text| literal_of(text)).collect();
+        let values: Vec<String> = texts.iter().map(|text| bytes_literal(text)).collect();
         (values.len() == columns.len()).then(|| format!("({})", values.join(", ")))
     };
     let rows: Vec<String> = keys.iter().filter_map(row).collect();

@@ -1,4 +1,4 @@
-//! Opens a session for SQL: logs in, refuses a pooler, and makes the settings.
+//! Opens a SQL session: logs in, rejects a transaction pooler, and applies the session settings.
 
 use super::connect::Target;
 use super::error::Failure;
@@ -6,22 +6,16 @@ use super::sql::Sql;
 use super::{pool, settings};
 
 impl Target {
-    /// A session for SQL, in which the texts of values mean the same as in every other.
-    ///
-    /// # Errors
-    /// Why there is none.
+    /// Opens a SQL session with the settings that give values the same text form in every session.
     pub async fn sql(&self) -> Result<Sql, Failure> {
         self.sql_with(&[]).await
     }
 
-    /// As [`Self::sql`], with settings of its own.
-    ///
-    /// # Errors
-    /// Why there is none.
-    pub async fn sql_with(&self, more: &[(&str, &str)]) -> Result<Sql, Failure> {
-        let (mut sql, process) = self.open::<Sql>().await?;
-        pool::refuse(self, &mut sql, process).await?;
-        sql.text(&settings::set(more)).await?;
+    /// Like [`Self::sql`], with additional settings.
+    pub async fn sql_with(&self, overrides: &[(&str, &str)]) -> Result<Sql, Failure> {
+        let (mut sql, pid) = self.open::<Sql>().await?;
+        pool::reject_transaction_pooler(self, &mut sql, pid).await?;
+        sql.text(&settings::statement(overrides)).await?;
         Ok(sql)
     }
 }

@@ -1,8 +1,7 @@
-//! What libpq's parameters say of a connection: those of the URL, then those of the service that it names, then the
-//! environment's. Both the rules of the configuration and the connection itself go by this.
+//! libpq's connection parameters, taken from the URL, then from the service that it names, then from the environment. Both configuration validation and the connection itself use them.
 
-use super::methods::Methods;
-use super::service::{self, Variable};
+use super::require_auth::RequireAuth;
+use super::service::{self, EnvLookup};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
@@ -10,9 +9,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use tokio_postgres::config::Host;
 
-/// The parameters that are heard as libpq hears them, each with the variable that stands for it where there is one. What libpq knows
-/// beyond these and [`OWN`] is refused by name: accepted, it would be a promise that is not kept.
-const HEARD: [(&str, &str); 23] = [
+/// The parameters that have the same effect as in libpq, each with its environment variable, if any. libpq parameters that are neither here nor in [`IGNORED`] are rejected with an explicit error, because accepting them would suggest that they take effect.
+const SUPPORTED: [(&str, &str); 23] = [
     ("host", "PGHOST"),
     ("hostaddr", "PGHOSTADDR"),
     ("port", "PGPORT"),
@@ -38,8 +36,8 @@ const HEARD: [(&str, &str); 23] = [
     ("ssl_max_protocol_version", "PGSSLMAXPROTOCOLVERSION"),
 ];
 
-/// Parameters of no effect: untorn has its own, or there is only one way.
-const OWN: [&str; 18] = [
+/// Parameters that are accepted but have no effect, because untorn uses its own value or supports only one behavior.
+const IGNORED: [&str; 18] = [
     "application_name",
     "fallback_application_name",
     "client_encoding",
@@ -60,29 +58,29 @@ const OWN: [&str; 18] = [
     "replication",
 ];
 
-const PORT: u16 = 5432;
-/// Where servers have their sockets: Debian's folder and PostgreSQL's own.
-pub const SOCKET_FOLDERS: [&str; 2] = ["/var/run/postgresql", "/tmp"];
+const DEFAULT_PORT: u16 = 5432;
+/// The default Unix socket directories: Debian's and PostgreSQL's own.
+pub const SOCKET_DIRS: [&str; 2] = ["/var/run/postgresql", "/tmp"];
 const BAD_PORT: &str = "has a port that is not a number up to 65535";
-/// What is not said of such a URL: any part of it may be one of the password.
-const ENCODE: &str = "has an @ where none can be: write the characters @ / ? : # % of a password as %40 %2F %3F %3A %23 %25, or put \
+/// The error for a misplaced `@`. It quotes nothing from the URL, because any part of it may belong to the password.
+const MISPLACED_AT: &str = "has an @ where none can be: write the characters @ / ? : # % of a password as %40 %2F %3F %3A %23 %25, or put \
                       it into password_file";
 
-/// What is known of a connection.
+/// The resolved parameters of a connection.
 #[derive(Clone, Default)]
 pub struct Parameters {
-    /// Those of the URL and the service, the environment's, and the files at libpq's places. All but the password are texts.
+    /// The values from the URL, the service and the environment, and the paths of libpq's default files. All except the password are UTF-8.
     values: BTreeMap<&'static str, Vec<u8>>,
-    /// The password stands in the URL: nothing else is asked for one.
-    pub in_url: bool,
+    /// Whether the password is in the URL, in which case no other password source is consulted.
+    pub password_in_url: bool,
 }
 
-/// One server that may be the one.
+/// One of the hosts to try.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HostAddress {
-    /// What its certificate and the password file call it.
+    /// The name that is matched against the certificate and the password file.
     pub host: Host,
-    /// Where it is reached, unless that is to be looked up.
+    /// The address to connect to, unless the host name must be resolved.
     pub address: Option<IpAddr>,
     pub port: u16,
 }
@@ -91,53 +89,53 @@ impl fmt::Display for HostAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.host {
             Host::Tcp(host) => write!(f, "{host}:{}", self.port),
-            Host::Unix(folder) => write!(f, "{}:{}", folder.display(), self.port),
+            Host::Unix(dir) => write!(f, "{}:{}", dir.display(), self.port),
         }
     }
 }
 
 impl Parameters {
-    /// From a URL.
+    /// Parses a URL and fills in the values from its service and the environment.
     ///
     /// # Errors
-    /// A sentence's end: "has …". It repeats no part of a password.
-    pub fn of(url: &str, variable: Variable<'_>) -> Result<Self, String> {
-        let mut found = Self::default();
-        found.read_url(url)?;
-        found.in_url = found.values.contains_key("password");
-        let service = found.text("service").map(str::to_owned).or_else(|| variable("PGSERVICE"));
+    /// The message is the end of a sentence about the URL: "has …". It never contains part of a password.
+    pub fn from_url(url: &str, env: EnvLookup<'_>) -> Result<Self, String> {
+        let mut parameters = Self::default();
+        parameters.read_url(url)?;
+        parameters.password_in_url = parameters.values.contains_key("password");
+        let service = parameters.text("service").map(str::to_owned).or_else(|| env("PGSERVICE"));
         if let Some(service) = service {
-            for (name, value) in service::read(&service, variable)? {
+            for (name, value) in service::read(&service, env)? {
                 let known =
                     known(&name).ok_or_else(|| format!("names service {service:?}, which has {name}: {UNKNOWN}"))?;
-                found.values.entry(known).or_insert(value.into_bytes());
+                parameters.values.entry(known).or_insert(value.into_bytes());
             }
         }
-        for (name, its_variable) in HEARD.iter().filter(|(_, variable)| !variable.is_empty()) {
-            if let Some(value) = variable(its_variable).filter(|value| !value.is_empty()) {
-                found.values.entry(name).or_insert(value.into_bytes());
+        for (name, env_name) in SUPPORTED.iter().filter(|(_, variable)| !variable.is_empty()) {
+            if let Some(value) = env(env_name).filter(|value| !value.is_empty()) {
+                parameters.values.entry(name).or_insert(value.into_bytes());
             }
         }
-        let home = variable("HOME").map(PathBuf::from);
-        let at_home = |name: &str| home.as_ref().map(|home| home.join(name)).filter(|path| path.exists());
+        let home = env("HOME").map(PathBuf::from);
+        let in_home = |name: &str| home.as_ref().map(|home| home.join(name)).filter(|path| path.exists());
         for (name, file) in [
             ("passfile", ".pgpass"),
             ("sslrootcert", ".postgresql/root.crt"),
             ("sslcert", ".postgresql/postgresql.crt"),
             ("sslkey", ".postgresql/postgresql.key"),
         ] {
-            if let Some(path) = at_home(file).and_then(|path| path.into_os_string().into_string().ok()) {
-                found.values.entry(name).or_insert(path.into_bytes());
+            if let Some(path) = in_home(file).and_then(|path| path.into_os_string().into_string().ok()) {
+                parameters.values.entry(name).or_insert(path.into_bytes());
             }
         }
-        if let Some(user) = system_user().filter(|_| !found.has("user")) {
-            found.values.insert("user", user.into_bytes());
+        if let Some(user) = system_user().filter(|_| !parameters.has("user")) {
+            parameters.values.insert("user", user.into_bytes());
         }
-        found.check()?;
-        Ok(found)
+        parameters.check()?;
+        Ok(parameters)
     }
 
-    /// Takes a URL apart as libpq does.
+    /// Parses a URL as libpq does.
     fn read_url(&mut self, url: &str) -> Result<(), String> {
         let rest = url.strip_prefix("postgres://").or_else(|| url.strip_prefix("postgresql://"));
         let rest = rest.ok_or("does not begin with postgres://")?;
@@ -155,7 +153,7 @@ impl Parameters {
         let (database, query) = rest.split_once('?').unwrap_or((rest, ""));
         let database = database.strip_prefix('/').unwrap_or(database);
         if hosts.contains('@') || database.contains('@') {
-            return Err(ENCODE.into());
+            return Err(MISPLACED_AT.into());
         }
         self.read_hosts(hosts)?;
         self.put("dbname", database)?;
@@ -163,9 +161,9 @@ impl Parameters {
             let (name, value) = pair.split_once('=').ok_or("has a parameter without a value")?;
             match known(name) {
                 Some(name) => self.put(name, value)?,
-                // As JDBC has it.
+                // The JDBC spelling.
                 None if (name, value) == ("ssl", "true") => self.put("sslmode", "require")?,
-                None if query.contains('@') => return Err(ENCODE.into()),
+                None if query.contains('@') => return Err(MISPLACED_AT.into()),
                 None => return Err(format!("has the parameter {name}: {UNKNOWN}")),
             }
         }
@@ -174,24 +172,24 @@ impl Parameters {
 
     fn read_hosts(&mut self, text: &str) -> Result<(), String> {
         let (mut hosts, mut ports) = (Vec::new(), Vec::new());
-        for one in text.split(',') {
-            let (host, port) = match one.strip_prefix('[') {
+        for entry in text.split(',') {
+            let (host, port) = match entry.strip_prefix('[') {
                 Some(address) => {
                     let (address, port) = address.split_once(']').ok_or("has a [ without its ]")?;
                     (address, port.strip_prefix(':').or(port.is_empty().then_some("")).ok_or(BAD_PORT)?)
                 }
-                None => one.split_once(':').unwrap_or((one, "")),
+                None => entry.split_once(':').unwrap_or((entry, "")),
             };
             hosts.push(host);
             ports.push(port);
         }
-        let named =
+        let join_list =
             |list: Vec<&str>| if list.iter().all(|one| one.is_empty()) { String::new() } else { list.join(",") };
-        self.put("host", &named(hosts))?;
-        self.put("port", &named(ports))
+        self.put("host", &join_list(hosts))?;
+        self.put("port", &join_list(ports))
     }
 
-    /// Keeps what a URL says; what is empty is not said.
+    /// Decodes and stores a value from the URL. An empty value counts as not set.
     fn put(&mut self, name: &'static str, encoded: &str) -> Result<(), String> {
         if encoded.is_empty() {
             return Ok(());
@@ -204,15 +202,15 @@ impl Parameters {
         Ok(())
     }
 
-    /// What can be told without connecting.
+    /// Validates everything that can be validated without connecting.
     fn check(&self) -> Result<(), String> {
-        self.places()?;
-        let one_of = |name: &str, words: &[&str]| match self.text(name) {
-            Some(value) if !words.contains(&value) => {
-                // What is no word may be a part of something else.
+        self.host_addresses()?;
+        let one_of = |name: &str, allowed: &[&str]| match self.text(name) {
+            Some(value) if !allowed.contains(&value) => {
+                // A value that is not a plain word may be part of something else, such as the password.
                 let is_word = value.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
                 let value = if is_word { value } else { "…" };
-                Err(format!("has {name}={value}, which is not possible; use {}", words.join(", ")))
+                Err(format!("has {name}={value}, which is not possible; use {}", allowed.join(", ")))
             }
             _ => Ok(()),
         };
@@ -224,14 +222,14 @@ impl Parameters {
         one_of("gssencmode", &["disable", "prefer"])?;
         one_of("ssl_min_protocol_version", &["TLSv1", "TLSv1.1", "TLSv1.2", "TLSv1.3"])?;
         one_of("ssl_max_protocol_version", &["TLSv1.2", "TLSv1.3"])?;
-        self.text("require_auth").map_or(Ok(()), |text| Methods::parse(text).map(|_| ()))?;
+        self.text("require_auth").map_or(Ok(()), |text| RequireAuth::parse(text).map(|_| ()))?;
         let mode = self.text("sslmode").unwrap_or("verify-full");
         if self.text("sslrootcert") == Some("system") && mode != "verify-full" {
             return Err(format!(
                 "has sslmode={mode} with sslrootcert=system: anybody can get a certificate from those authorities; use verify-full"
             ));
         }
-        if self.text("sslnegotiation") == Some("direct") && ["disable", "allow", "prefer"].contains(&self.mode()) {
+        if self.text("sslnegotiation") == Some("direct") && ["disable", "allow", "prefer"].contains(&self.ssl_mode()) {
             return Err("has sslnegotiation=direct, which needs sslmode=require or more".into());
         }
         Ok(())
@@ -243,96 +241,96 @@ impl Parameters {
         self.values.get(name).and_then(|value| std::str::from_utf8(value).ok())
     }
 
-    /// Whether a parameter is said at all.
+    /// Whether a parameter is set.
     #[must_use]
     pub fn has(&self, name: &str) -> bool {
         self.values.contains_key(name)
     }
 
-    /// A file or folder that a parameter names.
+    /// A parameter's value as a path.
     #[must_use]
     pub fn file(&self, name: &str) -> Option<&Path> {
         self.text(name).map(Path::new)
     }
 
-    /// The password that the URL, its service or the environment has.
+    /// The password from the URL, its service or the environment.
     #[must_use]
     pub fn password(&self) -> Option<&[u8]> {
         self.values.get("password").map(Vec::as_slice)
     }
 
-    /// `sslmode`, or what libpq takes where there is none.
+    /// `sslmode`, or libpq's default if it is not set.
     #[must_use]
-    pub fn mode(&self) -> &str {
+    pub fn ssl_mode(&self) -> &str {
         let is_system = self.text("sslrootcert") == Some("system");
         self.text("sslmode").unwrap_or(if is_system { "verify-full" } else { "prefer" })
     }
 
-    /// Whether the server's certificate must lead to an authority that somebody chose for it, or have its name.
+    /// Whether the server's certificate must chain to an explicitly configured CA, or match the host name.
     #[must_use]
-    pub fn verifies(&self) -> bool {
-        match self.mode() {
+    pub fn verifies_certificate(&self) -> bool {
+        match self.ssl_mode() {
             "verify-full" => true,
             "verify-ca" | "require" => self.file("sslrootcert").is_some(),
             _ => false,
         }
     }
 
-    /// The servers, in the order in which they are tried.
+    /// Returns the hosts in the order in which they are tried.
     ///
     /// # Errors
-    /// As of [`Self::of`].
-    pub fn places(&self) -> Result<Vec<HostAddress>, String> {
+    /// The message has the same form as for [`Self::from_url`].
+    pub fn host_addresses(&self) -> Result<Vec<HostAddress>, String> {
         let list = |name: &str| self.text(name).map(|text| text.split(',').collect::<Vec<_>>()).unwrap_or_default();
         let (hosts, addresses, ports) = (list("host"), list("hostaddr"), list("port"));
         let count = hosts.len().max(addresses.len()).max(1);
-        let fits = |list: &[&str]| list.is_empty() || list.len() == count;
-        if !fits(&hosts) || !fits(&addresses) || !(fits(&ports) || ports.len() == 1) {
+        let has_valid_len = |list: &[&str]| list.is_empty() || list.len() == count;
+        if !has_valid_len(&hosts) || !has_valid_len(&addresses) || !(has_valid_len(&ports) || ports.len() == 1) {
             return Err("has different numbers of hosts, addresses and ports".into());
         }
-        let place = |i: usize| {
-            let said = |list: &[&str]| list.get(i).copied().unwrap_or_default().to_owned();
+        let host_at = |i: usize| {
+            let item = |list: &[&str]| list.get(i).copied().unwrap_or_default().to_owned();
             let port = ports.get(i).or(ports.first()).copied().unwrap_or_default();
-            let port = if port.is_empty() { Ok(PORT) } else { port.parse() };
-            let (host, address) = (said(&hosts), said(&addresses));
+            let port = if port.is_empty() { Ok(DEFAULT_PORT) } else { port.parse() };
+            let (host, address) = (item(&hosts), item(&addresses));
             let address = Some(address).filter(|address| !address.is_empty());
             let address =
                 address.map(|address| address.parse().map_err(|_| "has a hostaddr that is not an IP address"));
             let address: Option<IpAddr> = address.transpose()?;
             let host = match (host, address) {
                 (host, Some(address)) if host.is_empty() => Host::Tcp(address.to_string()),
-                (host, _) if host.is_empty() => Host::Unix(socket_folder()),
+                (host, _) if host.is_empty() => Host::Unix(default_socket_dir()),
                 (host, None) if host.starts_with('/') => Host::Unix(host.into()),
                 (host, _) => Host::Tcp(host),
             };
             Ok(HostAddress { host, address, port: port.map_err(|_| BAD_PORT)? })
         };
-        (0..count).map(place).collect()
+        (0..count).map(host_at).collect()
     }
 }
 
-/// What is wrong with a parameter that is neither heard nor passed over.
+/// The error for a parameter that is neither supported nor ignored.
 const UNKNOWN: &str = "untorn does not know it";
 
 fn known(name: &str) -> Option<&'static str> {
-    HEARD.iter().map(|(known, _)| *known).chain(OWN).find(|known| *known == name)
+    SUPPORTED.iter().map(|(known, _)| *known).chain(IGNORED).find(|known| *known == name)
 }
 
-/// What the system calls the user that we run as, where it has a name for one.
+/// Returns the name of the operating system user that this process runs as, if it has one.
 fn system_user() -> Option<String> {
-    let number = std::fs::metadata("/proc/self").ok()?.uid().to_string();
+    let uid = std::fs::metadata("/proc/self").ok()?.uid().to_string();
     let users = std::fs::read_to_string("/etc/passwd").ok()?;
     let mut fields = users.lines().map(|line| line.split(':').collect::<Vec<_>>());
-    let found = fields.find(|fields| fields.get(2) == Some(&&number[..]))?;
+    let found = fields.find(|fields| fields.get(2) == Some(&&uid[..]))?;
     found.first().map(|name| (*name).to_owned())
 }
 
-fn socket_folder() -> PathBuf {
-    let stands = SOCKET_FOLDERS.iter().find(|folder| Path::new(folder).is_dir());
-    PathBuf::from(stands.unwrap_or(&SOCKET_FOLDERS[0]))
+fn default_socket_dir() -> PathBuf {
+    let existing = SOCKET_DIRS.iter().find(|dir| Path::new(dir).is_dir());
+    PathBuf::from(existing.unwrap_or(&SOCKET_DIRS[0]))
 }
 
-/// Undoes a URL's encoding.
+/// Decodes percent-encoding.
 fn decode(text: &str) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(text.len());
     let mut bytes = text.bytes();
@@ -346,7 +344,7 @@ fn decode(text: &str) -> Option<Vec<u8>> {
             return None;
         }
         let byte = u8::from_str_radix(std::str::from_utf8(&digits).ok()?, 16).ok()?;
-        // Neither the protocol nor a file's name can have it.
+        // Neither the protocol nor a file name can contain a NUL byte.
         out.push(Some(byte).filter(|byte| *byte != 0)?);
     }
     Some(out)

@@ -1,58 +1,55 @@
-//! Connection poolers between untorn and a server.
+//! Detects connection poolers between untorn and a server.
 //!
-//! One that keeps a server's session for as long as ours lasts is as good as none. One that gives it to another client after every
-//! transaction is refused before anything is set: what a session sets there, other applications would write with, without their
-//! foreign keys and triggers.
+//! A pooler in session mode is harmless. One that hands the server session to another client after each transaction is rejected before anything is set. Otherwise other applications would inherit untorn's settings, and write with their foreign keys and triggers disabled.
 
 use super::connect::Target;
 use super::error::Failure;
 use super::login::Session;
 use super::sql::Sql;
 
-/// How often two sessions are asked who serves them. A pool gives what was returned last, or longest ago, so that two questions
-/// are enough while nobody else uses it, and any that somebody comes between.
-const QUESTIONS: usize = 6;
+/// How many times the backend process IDs of two sessions are probed. A pool hands out the most or the least recently returned connection, so two probes suffice on an idle pool. On a busy one, any probe that another client interleaves with does.
+const PROBES: usize = 6;
 
-const REFUSED: &str = "the URL leads to a connection pooler (PgBouncer, Supavisor, pgcat, RDS Proxy or the like) that gives the \
+const REJECTION_MESSAGE: &str = "the URL leads to a connection pooler (PgBouncer, Supavisor, pgcat, RDS Proxy or the like) that gives the \
                        session to other clients between transactions. They would write without foreign keys and triggers, as \
                        untorn does; write the server's own address, or that of a pool with pool_mode = session";
 
-/// Refuses a pooler that gives this session away. `process` serves it now; a server's own session says the same at login.
+/// Rejects a pooler that shares this session with other clients. `pid` is the backend that serves the session now; on a direct connection it equals the one reported at login.
 ///
 /// # Errors
-/// It is such a pooler, or that cannot be told.
-pub async fn refuse(target: &Target, sql: &mut Sql, process: i32) -> Result<(), Failure> {
-    if sql.process() == process {
+/// The URL leads to such a pooler, or the check itself failed.
+pub async fn reject_transaction_pooler(target: &Target, sql: &mut Sql, pid: i32) -> Result<(), Failure> {
+    if sql.backend_pid() == pid {
         return Ok(());
     }
     let (mut other, _) = target.open::<Sql>().await.map_err(|failure| Failure {
         message: format!("{} (of a connection pooler, which must have room for several sessions)", failure.message),
         ..failure
     })?;
-    let who = "SELECT pg_catalog.pg_backend_pid()";
-    let mine = sql.ask(who).await?;
-    for _ in 0..QUESTIONS {
-        // Twice each: a pool that takes turns would answer two who take turns always alike.
+    let pid_query = "SELECT pg_catalog.pg_backend_pid()";
+    let own_pid = sql.query_value(pid_query).await?;
+    for _ in 0..PROBES {
+        // Twice per session: a round-robin pool would always give two alternating clients the same backend each.
         for _ in 0..2 {
-            if other.ask(who).await? == mine {
-                return Err(refused());
+            if other.query_value(pid_query).await? == own_pid {
+                return Err(rejection());
             }
         }
         for _ in 0..2 {
-            if sql.ask(who).await? != mine {
-                return Err(refused());
+            if sql.query_value(pid_query).await? != own_pid {
+                return Err(rejection());
             }
         }
     }
     Ok(())
 }
 
-/// Whether that is what a session was refused for.
+/// Whether `failure` is the rejection of a transaction pooler.
 #[must_use]
-pub fn is_refused(failure: &Failure) -> bool {
-    failure.message == REFUSED
+pub fn is_pooler_rejection(failure: &Failure) -> bool {
+    failure.message == REJECTION_MESSAGE
 }
 
-fn refused() -> Failure {
-    Failure::new("08P01", REFUSED)
+fn rejection() -> Failure {
+    Failure::new("08P01", REJECTION_MESSAGE)
 }

@@ -1,4 +1,4 @@
-//! Texts as they stand at a server: one whose database has no encoding holds any bytes.
+//! Text values as a server stores them. A `SQL_ASCII` database can contain arbitrary bytes.
 
 use bytes::{BufMut, BytesMut};
 use std::error::Error;
@@ -7,9 +7,9 @@ use tokio_postgres::types::{FromSql, IsNull, ToSql, Type, to_sql_checked};
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RawText(pub Vec<u8>);
 
-/// These texts as a statement's parameters.
+/// Returns these values as statement parameters.
 #[must_use]
-pub fn given(texts: &[RawText]) -> Vec<&(dyn ToSql + Sync)> {
+pub fn as_parameters(texts: &[RawText]) -> Vec<&(dyn ToSql + Sync)> {
     texts.iter().map(|text| text as &(dyn ToSql + Sync)).collect()
 }
 
@@ -19,8 +19,8 @@ impl ToSql for RawText {
         Ok(IsNull::No)
     }
 
-    fn accepts(of: &Type) -> bool {
-        *of == Type::TEXT
+    fn accepts(ty: &Type) -> bool {
+        *ty == Type::TEXT
     }
 
     to_sql_checked!();
@@ -31,7 +31,7 @@ impl FromSql<'_> for RawText {
         Ok(Self(bytes.to_vec()))
     }
 
-    fn accepts(of: &Type) -> bool {
-        *of == Type::TEXT
+    fn accepts(ty: &Type) -> bool {
+        *ty == Type::TEXT
     }
 }

@@ -1,14 +1,12 @@
-//! What every session sets, whatever a role, a database or a server has as its default: all that changes what a value's text
-//! means, or what a statement of ours does.
+//! The settings that every session sets, regardless of role, database or server defaults: all those that affect the text form of a value or the behavior of untorn's statements.
 
 use super::error::Failure;
 use super::literal;
 use super::sql::Sql;
 
-/// What both ends and both kinds of session set, so that a copied row, a streamed one and a written one have the same text. What a
-/// server does not know yet is passed over.
-const ALL: [(&str, &str); 21] = [
-    // Amounts of money as plain numbers: another locale reads 12,50 as 1250, without an error.
+/// The settings for sources and replicas and for both kinds of session, so that copied, streamed and written rows have the same text form. Settings that a server's version does not have are skipped.
+const COMMON: [(&str, &str); 21] = [
+    // A fixed format for money: another locale reads 12,50 as 1250, without an error.
     ("lc_monetary", "C"),
     ("array_nulls", "on"),
     ("xmloption", "content"),
@@ -17,19 +15,19 @@ const ALL: [(&str, &str); 21] = [
     ("timezone", "UTC"),
     ("extra_float_digits", "3"),
     ("bytea_output", "hex"),
-    // Statements mean what they say.
+    // Standard SQL syntax and semantics.
     ("standard_conforming_strings", "on"),
     ("transform_null_equals", "off"),
     ("quote_all_identifiers", "off"),
-    // Each statement sees what was committed before it, and waits for nobody else's snapshot.
+    // Each statement sees what was committed before it, and never waits for a safe snapshot.
     ("default_transaction_isolation", "read committed"),
     ("default_transaction_deferrable", "off"),
-    // What a stream cannot be read without is told in warnings.
+    // Warnings carry information that is needed to read a stream.
     ("client_min_messages", "notice"),
     ("exit_on_error", "off"),
-    // Some of the rows that a condition fits would do for others.
+    // Otherwise a GIN index scan may return only some of the matching rows.
     ("gin_fuzzy_search_limit", "0"),
-    // A copy may take hours, in one transaction that now and then waits for the replica. Who waits for a lock says for how long.
+    // A copy may take hours, in one transaction that sometimes waits for the replica. Code that waits for a lock sets its own timeout.
     ("lock_timeout", "0"),
     ("statement_timeout", "0"),
     ("idle_in_transaction_session_timeout", "0"),
@@ -37,19 +35,15 @@ const ALL: [(&str, &str); 21] = [
     ("transaction_timeout", "0"),
 ];
 
-/// Texts come and go as UTF-8. A database that says of no text what encoding it has takes any bytes, and gives them back as they are.
+/// Text is exchanged as UTF-8, except with a `SQL_ASCII` database, which accepts any bytes and returns them unchanged.
 const ENCODING: &str =
     "CASE pg_catalog.current_setting('server_encoding') WHEN 'SQL_ASCII' THEN 'SQL_ASCII' ELSE 'UTF8' END";
 
-/// Texts that name a table, a type or a function (`regclass` and its kin) name its schema, too: elsewhere another may come first.
-pub const IN_FULL: (&str, &str) = ("search_path", "");
+/// Makes values that name a table, type or function (`regclass` and similar) schema-qualified, because the search path may differ on another server.
+pub const QUALIFIED_NAMES: (&str, &str) = ("search_path", "");
 
-/// Lets a session that names things [`IN_FULL`] compare these columns of a table: an extension's types bring operators of their own,
-/// in its schema.
-///
-/// # Errors
-/// What the server said.
-pub async fn compare(sql: &mut Sql, table: &str, columns: &[&str]) -> Result<(), Failure> {
+/// Lets a session with [`QUALIFIED_NAMES`] compare these columns of a table, by adding the schemas of their types to the search path: an extension's types have their operators in the extension's schema.
+pub async fn add_operator_schemas(sql: &mut Sql, table: &str, columns: &[&str]) -> Result<(), Failure> {
     let path = "SELECT pg_catalog.set_config('search_path', pg_catalog.string_agg(DISTINCT pg_catalog.quote_ident(n.nspname), ', '), false)
          FROM pg_catalog.pg_attribute a
          JOIN pg_catalog.pg_type t ON t.oid = a.atttypid
@@ -61,13 +55,13 @@ pub async fn compare(sql: &mut Sql, table: &str, columns: &[&str]) -> Result<(),
     sql.query(path, &[&table, &columns]).await.map(|_| ())
 }
 
-/// The statement that sets all that, and `more`, which counts before it.
+/// Builds the statement that applies all these settings, and `overrides`, which take precedence.
 #[must_use]
-pub fn set(more: &[(&str, &str)]) -> String {
-    let own = |name: &str| more.iter().any(|(more, _)| *more == name);
-    let all = ALL.iter().filter(|(name, _)| !own(name)).chain(more);
+pub fn statement(overrides: &[(&str, &str)]) -> String {
+    let is_overridden = |name: &str| overrides.iter().any(|(more, _)| *more == name);
+    let all = COMMON.iter().filter(|(name, _)| !is_overridden(name)).chain(overrides);
     let rows: Vec<String> = all.map(|(name, value)| format!("('{name}', {})", literal(value))).collect();
-    // Messages in English, for people and for what is read in them, where the role may ask for it.
+    // Request English messages if the role may set that, both for users and for the code that parses them.
     format!(
         "SELECT pg_catalog.set_config(name, value, false) FROM (VALUES {}) AS s (name, value)
          WHERE pg_catalog.current_setting(name, true) <> value

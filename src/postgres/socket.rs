@@ -1,10 +1,10 @@
-//! The way to a server: a socket, and TLS over it.
+//! The connection to a server: a socket, optionally with TLS.
 
 use super::chain;
 use super::error::Failure;
-use super::methods::Methods;
+use super::require_auth::RequireAuth;
 use super::parameters::HostAddress;
-use super::tls::{Tls, Way};
+use super::tls::{Tls, Transport};
 use crate::limits;
 use postgres_protocol::message::frontend;
 use rustls::pki_types::ServerName;
@@ -17,64 +17,64 @@ use tokio_postgres::config::Host;
 use tokio_postgres::tls::{ChannelBinding, TlsStream};
 use tokio_rustls::TlsConnector;
 
-/// What bytes go over.
+/// A bidirectional byte stream.
 pub trait Socket: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Socket for T {}
 
-/// A connection that nobody has logged in on yet.
+/// A connection before login.
 pub struct Wire {
     socket: Box<dyn Socket>,
     pub encrypted: bool,
-    /// What a login can be bound to: see `chain::end_point`.
-    pub end_point: Option<Vec<u8>>,
-    /// How the server may ask who we are, where that is said.
-    pub methods: Option<Methods>,
+    /// The channel binding data: see `chain::server_end_point`.
+    pub server_end_point: Option<Vec<u8>>,
+    /// The authentication methods that the server may request, if they are restricted.
+    pub require_auth: Option<RequireAuth>,
 }
 
 impl Wire {
-    /// Connects. `over` makes a socket of a TCP connection.
+    /// Connects. `wrap_tcp` turns a TCP connection into a socket.
     ///
     /// # Errors
-    /// Why there is no connection, with whether another way to the same server may help.
+    /// The failure, and whether another transport to the same server may succeed.
     pub async fn connect(
-        place: &HostAddress,
-        way: Way,
+        host: &HostAddress,
+        transport: Transport,
         tls: &Tls,
-        over: fn(TcpStream) -> Box<dyn Socket>,
+        wrap_tcp: fn(TcpStream) -> Box<dyn Socket>,
     ) -> Result<Self, (Failure, bool)> {
-        let tcp = match (&place.host, place.address) {
-            (Host::Unix(folder), _) => {
-                let socket = UnixStream::connect(folder.join(format!(".s.PGSQL.{}", place.port))).await;
-                return Ok(Self::of(socket.map_err(|e| (e.into(), false))?));
+        let tcp = match (&host.host, host.address) {
+            (Host::Unix(dir), _) => {
+                let socket = UnixStream::connect(dir.join(format!(".s.PGSQL.{}", host.port))).await;
+                return Ok(Self::from_socket(socket.map_err(|e| (e.into(), false))?));
             }
-            (_, Some(address)) => TcpStream::connect((address, place.port)).await,
-            (Host::Tcp(name), None) => TcpStream::connect((&name[..], place.port)).await,
+            (_, Some(address)) => TcpStream::connect((address, host.port)).await,
+            (Host::Tcp(name), None) => TcpStream::connect((&name[..], host.port)).await,
         };
-        let tcp = tcp.and_then(kept_alive).map_err(|e| (e.into(), false))?;
-        let Host::Tcp(name) = &place.host else { return Ok(Self::plain(over(tcp))) };
+        let tcp = tcp.and_then(with_keepalive).map_err(|e| (e.into(), false))?;
+        let Host::Tcp(name) = &host.host else { return Ok(Self::plain(wrap_tcp(tcp))) };
         match &tls.client {
-            Some(client) if way != Way::Plain => {
+            Some(client) if transport != Transport::Plain => {
                 let connector = TlsConnector::from(client.clone());
-                Self::encrypt(over(tcp), name, connector, way, tls.direct).await.map_err(|failure| (failure, true))
+                Self::encrypt(wrap_tcp(tcp), name, connector, transport, tls.direct).await.map_err(|failure| (failure, true))
             }
-            _ => Ok(Self::plain(over(tcp))),
+            _ => Ok(Self::plain(wrap_tcp(tcp))),
         }
     }
 
-    /// Over a socket that is there, as it is.
-    pub fn of(socket: impl Socket + 'static) -> Self {
+    /// Wraps an existing socket, without TLS.
+    pub fn from_socket(socket: impl Socket + 'static) -> Self {
         Self::plain(Box::new(socket))
     }
 
     fn plain(socket: Box<dyn Socket>) -> Self {
-        Self { socket, encrypted: false, end_point: None, methods: None }
+        Self { socket, encrypted: false, server_end_point: None, require_auth: None }
     }
 
     async fn encrypt(
         mut socket: Box<dyn Socket>,
         host: &str,
         connector: TlsConnector,
-        way: Way,
+        transport: Transport,
         direct: bool,
     ) -> Result<Self, Failure> {
         if !direct {
@@ -82,30 +82,30 @@ impl Wire {
             frontend::ssl_request(&mut out);
             socket.write_all(&out).await?;
             if socket.read_u8().await? != b'S' {
-                return match way {
-                    Way::Encrypted => Err(Failure::lost("the server does not offer TLS, which sslmode asks for")),
+                return match transport {
+                    Transport::Encrypted => Err(Failure::connection("the server does not offer TLS, which sslmode asks for")),
                     _ => Ok(Self::plain(socket)),
                 };
             }
         }
-        let name = ServerName::try_from(host.to_owned()).map_err(|e| Failure::lost(format!("TLS to {host}: {e}")))?;
+        let name = ServerName::try_from(host.to_owned()).map_err(|e| Failure::connection(format!("TLS to {host}: {e}")))?;
         let stream =
-            connector.connect(name, socket).await.map_err(|e| Failure::lost(format!("TLS: {e}{}", more(&e))))?;
+            connector.connect(name, socket).await.map_err(|e| Failure::connection(format!("TLS: {e}{}", tls_hint(&e))))?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-        let end_point = certificate.and_then(chain::end_point);
-        Ok(Self { socket: Box::new(stream), encrypted: true, end_point, methods: None })
+        let server_end_point = certificate.and_then(chain::server_end_point);
+        Ok(Self { socket: Box::new(stream), encrypted: true, server_end_point, require_auth: None })
     }
 
-    /// Lets go of the connection, whatever the server is sending.
+    /// Drops the connection, even if the server is still sending.
     pub fn close(&mut self) {
         self.socket = Box::new(tokio::io::empty());
     }
 }
 
-/// How to mend what TLS fails by, where it does not say so.
-fn more(error: &io::Error) -> &'static str {
-    let said = error.get_ref().and_then(|error| error.downcast_ref::<rustls::Error>());
-    match said {
+/// Returns a hint on how to fix a TLS error whose own message gives none.
+fn tls_hint(error: &io::Error) -> &'static str {
+    let tls_error = error.get_ref().and_then(|error| error.downcast_ref::<rustls::Error>());
+    match tls_error {
         Some(rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer)) => {
             " (the server's certificate leads to no authority that is trusted: name its authority, or the certificate, in sslrootcert)"
         }
@@ -118,8 +118,8 @@ fn more(error: &io::Error) -> &'static str {
     }
 }
 
-/// A peer that went away without a word is noticed.
-fn kept_alive(socket: TcpStream) -> io::Result<TcpStream> {
+/// Enables TCP keepalives, so that a peer that disappears silently is detected.
+fn with_keepalive(socket: TcpStream) -> io::Result<TcpStream> {
     socket.set_nodelay(true)?;
     let options = socket2::SockRef::from(&socket);
     options.set_tcp_keepalive(&socket2::TcpKeepalive::new().with_time(limits::CONNECTION_DEAD_AFTER / 2))?;
@@ -129,10 +129,10 @@ fn kept_alive(socket: TcpStream) -> io::Result<TcpStream> {
 }
 
 impl AsyncRead for Wire {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let before = into.filled().len();
-        let read = Pin::new(&mut self.socket).poll_read(cx, into);
-        match self.methods.as_mut().map(|methods| methods.hear(&into.filled()[before..])) {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = buf.filled().len();
+        let read = Pin::new(&mut self.socket).poll_read(cx, buf);
+        match self.require_auth.as_mut().map(|methods| methods.inspect(&buf.filled()[before..])) {
             Some(Err(refused)) => Poll::Ready(Err(refused)),
             _ => read,
         }
@@ -140,8 +140,8 @@ impl AsyncRead for Wire {
 }
 
 impl AsyncWrite for Wire {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, from: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.socket).poll_write(cx, from)
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.socket).poll_write(cx, buf)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -153,9 +153,9 @@ impl AsyncWrite for Wire {
     }
 }
 
-/// For tokio-postgres, which binds its login to it.
+/// Provides the channel binding data to tokio-postgres.
 impl TlsStream for Wire {
     fn channel_binding(&self) -> ChannelBinding {
-        self.end_point.clone().map_or_else(ChannelBinding::none, ChannelBinding::tls_server_end_point)
+        self.server_end_point.clone().map_or_else(ChannelBinding::none, ChannelBinding::tls_server_end_point)
     }
 }

@@ -1,5 +1,4 @@
-//! A session for SQL that drives its own connection: whoever waits for an answer moves the bytes, so that no task needs
-//! to be started for it.
+//! A SQL session that drives its own connection: the caller that awaits a response also performs the I/O, so no task has to be spawned.
 
 use super::error::Failure;
 use super::login::{BindingMode, Login, Session};
@@ -21,12 +20,12 @@ use tokio_postgres::{
     ToStatement,
 };
 
-/// Bytes of a message of a copy.
+/// The maximum size of one `COPY` data message.
 const COPY_MESSAGE_BYTES: usize = 1 << 20;
 
 pub struct Sql {
     client: Client,
-    process: i32,
+    backend_pid: i32,
     warnings: Arc<AtomicU64>,
     connection: Pin<Box<dyn Future<Output = Result<(), tokio_postgres::Error>> + Send>>,
 }
@@ -46,10 +45,10 @@ impl Session for Sql {
         if let Some(options) = &login.options {
             config.options(options);
         }
-        // The wire speaks TLS already, or never will: tokio-postgres takes it as it is.
+        // The wire has already negotiated TLS, or decided against it, so tokio-postgres must use it unchanged.
         config.ssl_mode(SslMode::Require).ssl_negotiation(SslNegotiation::Direct);
-        let (client, connection) = match config.connect_raw(wire, AsItIs).await {
-            // Asked for a password without one it says so before anything else, and not where one was looked for.
+        let (client, connection) = match config.connect_raw(wire, PassThrough).await {
+            // tokio-postgres reports a missing password without saying where one was looked for, so its error is replaced.
             Err(error) if error.as_db_error().is_none() && login.password.is_err() => {
                 let failure = Failure::from(error);
                 return Err(if failure.message == "password missing" {
@@ -60,44 +59,43 @@ impl Session for Sql {
             }
             connected => connected?,
         };
-        let process = process(&client).await?;
+        let backend_pid = login_pid(&client).await?;
         let warnings = Arc::default();
-        Ok(Self { client, process, connection: Box::pin(driven(connection, Arc::clone(&warnings))), warnings })
+        Ok(Self { client, backend_pid, connection: Box::pin(run_connection(connection, Arc::clone(&warnings))), warnings })
     }
 
-    fn process(&self) -> i32 {
-        self.process
+    fn backend_pid(&self) -> i32 {
+        self.backend_pid
     }
 
-    async fn ask(&mut self, sql: &str) -> Result<Option<String>, Failure> {
+    async fn query_value(&mut self, sql: &str) -> Result<Option<String>, Failure> {
         self.text(sql).await
     }
 }
 
-/// Moves a connection's bytes until its end. Left to itself it would log what functions and triggers there remark, rows and all.
-async fn driven(mut connection: Connection<Wire, Wire>, warnings: Arc<AtomicU64>) -> Result<(), tokio_postgres::Error> {
-    while let Some(remark) = poll_fn(|cx| connection.poll_message(cx)).await {
-        if matches!(remark?, AsyncMessage::Notice(notice) if notice.parsed_severity() == Some(Severity::Warning)) {
+/// Polls a connection until it closes, and counts its warnings. By default tokio-postgres would log the notices of functions and triggers, including row values.
+async fn run_connection(mut connection: Connection<Wire, Wire>, warnings: Arc<AtomicU64>) -> Result<(), tokio_postgres::Error> {
+    while let Some(message) = poll_fn(|cx| connection.poll_message(cx)).await {
+        if matches!(message?, AsyncMessage::Notice(notice) if notice.parsed_severity() == Some(Severity::Warning)) {
             warnings.fetch_add(1, Ordering::Relaxed);
         }
     }
     Ok(())
 }
 
-/// The process that a login was told to be served by. tokio-postgres tells it only to whom it asks to cancel a statement:
-/// a length and a code, the process and its secret.
-async fn process(client: &Client) -> Result<i32, Failure> {
+/// Returns the backend process ID that the server reported at login. tokio-postgres exposes it only in a cancel request, which consists of a length, a code, the process ID and the secret key.
+async fn login_pid(client: &Client) -> Result<i32, Failure> {
     let (ours, mut theirs) = tokio::io::duplex(64);
-    client.cancel_token().cancel_query_raw(Wire::of(ours), AsItIs).await?;
+    client.cancel_token().cancel_query_raw(Wire::from_socket(ours), PassThrough).await?;
     let mut request = [0; 16];
     theirs.read_exact(&mut request).await?;
     Ok(i32::from_be_bytes([request[8], request[9], request[10], request[11]]))
 }
 
-/// What makes no TLS, because it stands.
-struct AsItIs;
+/// A TLS connector that does nothing, because the wire is already set up.
+struct PassThrough;
 
-impl TlsConnect<Wire> for AsItIs {
+impl TlsConnect<Wire> for PassThrough {
     type Stream = Wire;
     type Error = Infallible;
     type Future = Ready<Result<Wire, Infallible>>;
@@ -108,13 +106,13 @@ impl TlsConnect<Wire> for AsItIs {
 }
 
 impl Sql {
-    /// The session, unless the server has ended it since it was used last, as far as that is known without asking.
+    /// Returns the session unless the server is known to have closed it since its last use. Sends no query.
     #[must_use]
-    pub fn alive(mut self) -> Option<Self> {
+    pub fn if_alive(mut self) -> Option<Self> {
         self.is_alive().then_some(self)
     }
 
-    /// Whether the server has not ended the session, as far as that is known without asking; one that it has is of no further use.
+    /// Whether the session is still open, as far as is known without a query. A closed session must not be used again.
     pub fn is_alive(&mut self) -> bool {
         self.connection.as_mut().now_or_never().is_none()
     }
@@ -125,10 +123,10 @@ impl Sql {
         self.warnings.load(Ordering::Relaxed)
     }
 
-    /// Rows of a query.
+    /// Runs a query and returns its rows.
     ///
     /// # Errors
-    /// What the server or the way to it said; after a lost connection the session is of no further use.
+    /// A server error or a connection failure. After a connection failure the session is unusable.
     pub async fn query<S>(&mut self, sql: &S, parameters: &[&(dyn ToSql + Sync)]) -> Result<Vec<Row>, Failure>
     where
         S: ?Sized + ToStatement + Sync,
@@ -136,98 +134,73 @@ impl Sql {
         drive(&mut self.connection, self.client.query(sql, parameters)).await
     }
 
-    /// Prepares a statement, to be run often.
-    ///
-    /// # Errors
-    /// As [`Self::query`].
+    /// Prepares a statement for repeated execution.
     pub async fn prepare(&mut self, sql: &str) -> Result<Statement, Failure> {
         drive(&mut self.connection, self.client.prepare(sql)).await
     }
 
-    /// As [`Self::prepare`], with parameters of these types.
-    ///
-    /// # Errors
-    /// As [`Self::query`].
+    /// Like [`Self::prepare`], with explicit parameter types.
     pub async fn prepare_typed(&mut self, sql: &str, types: &[Type]) -> Result<Statement, Failure> {
         drive(&mut self.connection, self.client.prepare_typed(sql, types)).await
     }
 
-    /// Runs a prepared statement, and answers how many rows it changed.
-    ///
-    /// # Errors
-    /// As [`Self::query`].
+    /// Runs a prepared statement and returns the number of affected rows.
     pub async fn execute(&mut self, sql: &Statement, parameters: &[&(dyn ToSql + Sync)]) -> Result<u64, Failure> {
         drive(&mut self.connection, self.client.execute(sql, parameters)).await
     }
 
-    /// Runs prepared statements one behind the other without waiting in between, and answers of each how many rows it changed
-    /// or found.
+    /// Runs prepared statements in a pipeline, and returns for each the number of rows that it affected or found.
     ///
     /// # Errors
-    /// The session is lost.
-    pub async fn execute_each(
+    /// The connection is lost.
+    pub async fn execute_pipelined(
         &mut self,
-        work: &[(Statement, Vec<&(dyn ToSql + Sync)>)],
+        statements: &[(Statement, Vec<&(dyn ToSql + Sync)>)],
     ) -> Result<Vec<Result<u64, Failure>>, Failure> {
-        let answers = work.iter().map(|(statement, parameters)| self.client.execute(statement, parameters));
-        let answers = drive(&mut self.connection, join_all(answers).map(Ok)).await?;
-        Ok(answers.into_iter().map(|answer| answer.map_err(Failure::from)).collect())
+        let results = statements.iter().map(|(statement, parameters)| self.client.execute(statement, parameters));
+        let results = drive(&mut self.connection, join_all(results).map(Ok)).await?;
+        Ok(results.into_iter().map(|result| result.map_err(Failure::from)).collect())
     }
 
-    /// Begins a `COPY … FROM STDIN`.
-    ///
-    /// # Errors
-    /// As [`Self::query`].
+    /// Starts a `COPY … FROM STDIN`.
     pub async fn copy_in(&mut self, sql: &str) -> Result<Pin<Box<CopyInSink<bytes::Bytes>>>, Failure> {
         Ok(Box::pin(drive(&mut self.connection, self.client.copy_in(sql)).await?))
     }
 
-    /// Sends a piece of a copy.
-    ///
-    /// # Errors
-    /// As [`Self::query`].
-    pub async fn send_copied(
+    /// Sends data to a `COPY … FROM STDIN`.
+    pub async fn send_copy_data(
         &mut self,
         copy: &mut Pin<Box<CopyInSink<bytes::Bytes>>>,
-        mut piece: bytes::Bytes,
+        mut data: bytes::Bytes,
     ) -> Result<(), Failure> {
         use futures::SinkExt;
-        // Each message is written down twice more on its way, and the server does not mind where they are cut.
-        while piece.len() > COPY_MESSAGE_BYTES {
-            drive(&mut self.connection, copy.send(piece.split_to(COPY_MESSAGE_BYTES))).await?;
+        // Each message is copied twice more before it is sent, and the server accepts any message boundaries.
+        while data.len() > COPY_MESSAGE_BYTES {
+            drive(&mut self.connection, copy.send(data.split_to(COPY_MESSAGE_BYTES))).await?;
         }
-        drive(&mut self.connection, copy.send(piece)).await
+        drive(&mut self.connection, copy.send(data)).await
     }
 
-    /// Ends a copy, and answers how many rows it brought.
-    ///
-    /// # Errors
-    /// As [`Self::query`].
+    /// Finishes a `COPY` and returns the number of copied rows.
     pub async fn finish_copy(&mut self, copy: &mut Pin<Box<CopyInSink<bytes::Bytes>>>) -> Result<u64, Failure> {
         drive(&mut self.connection, copy.as_mut().finish()).await
     }
 
-    /// Runs statements without parameters and answers the first column of the last row, as text.
-    ///
-    /// # Errors
-    /// As [`Self::query`].
+    /// Runs statements without parameters and returns the first column of the last row, as text.
     pub async fn text(&mut self, sql: &str) -> Result<Option<String>, Failure> {
-        let answers = drive(&mut self.connection, self.client.simple_query(sql)).await?;
-        Ok(answers.iter().rev().find_map(|answer| match answer {
+        let messages = drive(&mut self.connection, self.client.simple_query(sql)).await?;
+        Ok(messages.iter().rev().find_map(|message| match message {
             SimpleQueryMessage::Row(row) => row.try_get(0).ok().flatten().map(str::to_owned),
             _ => None,
         }))
     }
 
-    /// Runs a statement without parameters and answers its rows as PostgreSQL's text forms.
-    ///
-    /// # Errors
-    /// As [`Self::query`].
+    /// Runs a statement without parameters and returns its rows in PostgreSQL's text format.
     pub async fn rows(&mut self, sql: &str) -> Result<Vec<Vec<Option<String>>>, Failure> {
-        let answers = drive(&mut self.connection, self.client.simple_query(sql)).await?;
+        let messages = drive(&mut self.connection, self.client.simple_query(sql)).await?;
         let mut rows = Vec::new();
-        for answer in answers {
-            if let SimpleQueryMessage::Row(row) = answer {
+        for message in messages {
+            if let SimpleQueryMessage::Row(row) = message {
                 let cell = |column| row.try_get(column).map(|text| text.map(str::to_owned));
                 rows.push((0..row.len()).map(cell).collect::<Result<_, _>>()?);
             }
@@ -235,32 +208,26 @@ impl Sql {
         Ok(rows)
     }
 
-    /// Begins a `COPY … TO STDOUT`; its rows come by [`Self::next_copied`].
-    ///
-    /// # Errors
-    /// As [`Self::query`].
+    /// Starts a `COPY … TO STDOUT`. Read its data with [`Self::next_copy_data`].
     pub async fn copy_out(&mut self, sql: &str) -> Result<Pin<Box<CopyOutStream>>, Failure> {
         Ok(Box::pin(drive(&mut self.connection, self.client.copy_out(sql)).await?))
     }
 
-    /// The next piece of a copy.
-    ///
-    /// # Errors
-    /// As [`Self::query`].
-    pub async fn next_copied(&mut self, copy: &mut Pin<Box<CopyOutStream>>) -> Result<Option<bytes::Bytes>, Failure> {
+    /// Returns the next fragment of `COPY` data.
+    pub async fn next_copy_data(&mut self, copy: &mut Pin<Box<CopyOutStream>>) -> Result<Option<bytes::Bytes>, Failure> {
         use futures::TryStreamExt;
         drive(&mut self.connection, copy.try_next()).await
     }
 }
 
-/// Waits for an answer while moving the connection's bytes.
+/// Awaits a response while polling the connection.
 async fn drive<T>(
     connection: &mut Pin<Box<dyn Future<Output = Result<(), tokio_postgres::Error>> + Send>>,
-    answer: impl Future<Output = Result<T, tokio_postgres::Error>>,
+    response: impl Future<Output = Result<T, tokio_postgres::Error>>,
 ) -> Result<T, Failure> {
     tokio::select! {
         biased;
-        answer = answer => answer.map_err(Failure::from),
-        ended = connection => Err(ended.err().map_or_else(|| Failure::lost("the server closed the connection"), Failure::from)),
+        answer = response => answer.map_err(Failure::from),
+        ended = connection => Err(ended.err().map_or_else(|| Failure::connection("the server closed the connection"), Failure::from)),
     }
 }

@@ -1,4 +1,4 @@
-//! TLS to a server, by libpq's words.
+//! TLS settings for a connection, from libpq's parameters.
 
 use super::certificate::CertificateVerifier;
 use super::parameters::Parameters;
@@ -13,75 +13,75 @@ use std::sync::Arc;
 /// Whether and how a connection is encrypted.
 #[derive(Clone)]
 pub struct Tls {
-    /// The ways to connect, in the order in which they are tried.
-    pub ways: &'static [Way],
-    /// What speaks TLS; `None` where no way needs it.
+    /// The transports to try, in order.
+    pub transports: &'static [Transport],
+    /// The TLS client configuration, or `None` if no transport needs it.
     pub client: Option<Arc<ClientConfig>>,
-    /// TLS begins at once, without asking whether the server offers it.
+    /// Whether the TLS handshake starts immediately, without an `SSLRequest`.
     pub direct: bool,
 }
 
-/// One way to connect.
+/// Whether one connection attempt uses TLS.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Way {
+pub enum Transport {
     Plain,
-    /// Over TLS, or as it is where the server does not offer it.
-    Offered,
+    /// TLS if the server offers it, otherwise plaintext.
+    TlsIfOffered,
     Encrypted,
 }
 
 impl Tls {
-    /// From the parameters of a connection.
+    /// Builds the settings from the connection parameters.
     ///
     /// # Errors
-    /// Files that cannot be read, for people.
-    pub fn new(said: &Parameters) -> Result<Self, String> {
-        let ways: &[Way] = match said.mode() {
-            "disable" => &[Way::Plain],
-            "allow" => &[Way::Plain, Way::Encrypted],
-            "prefer" => &[Way::Offered, Way::Plain],
-            _ => &[Way::Encrypted],
+    /// A human-readable message, for example about a file that cannot be read.
+    pub fn new(parameters: &Parameters) -> Result<Self, String> {
+        let transports: &[Transport] = match parameters.ssl_mode() {
+            "disable" => &[Transport::Plain],
+            "allow" => &[Transport::Plain, Transport::Encrypted],
+            "prefer" => &[Transport::TlsIfOffered, Transport::Plain],
+            _ => &[Transport::Encrypted],
         };
-        let client = (ways != [Way::Plain]).then(|| client(said).map(Arc::new)).transpose()?;
-        Ok(Self { ways, client, direct: said.text("sslnegotiation") == Some("direct") })
+        let client = (transports != [Transport::Plain]).then(|| client(parameters).map(Arc::new)).transpose()?;
+        Ok(Self { transports, client, direct: parameters.text("sslnegotiation") == Some("direct") })
     }
 }
 
-fn client(said: &Parameters) -> Result<ClientConfig, String> {
+fn client(parameters: &Parameters) -> Result<ClientConfig, String> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut config = ClientConfig::builder_with_provider(provider.clone())
-        .with_protocol_versions(&versions(said)?)
+        .with_protocol_versions(&versions(parameters)?)
         .map_err(|e| e.to_string())?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(verifier(said, provider)?))
+        .with_custom_certificate_verifier(Arc::new(verifier(parameters, provider)?))
         .with_no_client_auth();
-    let shows = said.text("sslcertmode") != Some("disable");
-    if let Some((cert, key)) = shows.then(|| shown(said)).transpose()?.flatten() {
-        let fault = |word: &str, file: &Path, e: &dyn std::fmt::Display| format!("{word} {}: {e}", file.display());
+    let sends_certificate = parameters.text("sslcertmode") != Some("disable");
+    if let Some((cert, key)) = sends_certificate.then(|| client_certificate(parameters)).transpose()?.flatten() {
+        let file_error = |parameter: &str, file: &Path, e: &dyn std::fmt::Display| format!("{parameter} {}: {e}", file.display());
         let chain = CertificateDer::pem_file_iter(cert).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-        let chain = chain.map_err(|e| fault("sslcert", cert, &e))?;
-        let private = PrivateKeyDer::from_pem_file(key).map_err(|e| fault("sslkey", key, &e))?;
+        let chain = chain.map_err(|e| file_error("sslcert", cert, &e))?;
+        let private = PrivateKeyDer::from_pem_file(key).map_err(|e| file_error("sslkey", key, &e))?;
         let signer = config.crypto_provider().key_provider.load_private_key(private);
-        let signer = signer.map_err(|e| fault("sslkey", key, &e))?;
+        let signer = signer.map_err(|e| file_error("sslkey", key, &e))?;
         let certified = rustls::sign::CertifiedKey::new(chain, signer);
-        // A certificate of version 1 has a key that fits, too, which only the server can tell.
+        // Only a definite mismatch is an error: for a version 1 certificate, only the server can check that the key matches.
         if let Err(error @ rustls::Error::InconsistentKeys(rustls::InconsistentKeys::KeyMismatch)) =
             certified.keys_match()
         {
-            return Err(fault("sslcert", cert, &error));
+            return Err(file_error("sslcert", cert, &error));
         }
         config.client_auth_cert_resolver = Arc::new(rustls::sign::SingleCertAndKey::from(certified));
     }
-    config.enable_sni = said.text("sslsni") != Some("0");
-    if said.text("sslnegotiation") == Some("direct") {
+    config.enable_sni = parameters.text("sslsni") != Some("0");
+    if parameters.text("sslnegotiation") == Some("direct") {
         config.alpn_protocols = vec![b"postgresql".to_vec()];
     }
     Ok(config)
 }
 
-fn versions(said: &Parameters) -> Result<Vec<&'static SupportedProtocolVersion>, String> {
-    let newest_only = said.text("ssl_min_protocol_version") == Some("TLSv1.3");
-    let older_only = said.text("ssl_max_protocol_version") == Some("TLSv1.2");
+fn versions(parameters: &Parameters) -> Result<Vec<&'static SupportedProtocolVersion>, String> {
+    let newest_only = parameters.text("ssl_min_protocol_version") == Some("TLSv1.3");
+    let older_only = parameters.text("ssl_max_protocol_version") == Some("TLSv1.2");
     match (newest_only, older_only) {
         (true, true) => Err("ssl_min_protocol_version is above ssl_max_protocol_version".into()),
         (true, false) => Ok(vec![&TLS13]),
@@ -90,40 +90,40 @@ fn versions(said: &Parameters) -> Result<Vec<&'static SupportedProtocolVersion>,
     }
 }
 
-/// The certificate to show, with the intermediate ones below it, and its key; in PEM.
-fn shown(said: &Parameters) -> Result<Option<(&Path, &Path)>, String> {
-    match (said.file("sslcert"), said.file("sslkey")) {
+/// Returns the PEM files of the client certificate (followed by its intermediates) and of its key.
+fn client_certificate(parameters: &Parameters) -> Result<Option<(&Path, &Path)>, String> {
+    match (parameters.file("sslcert"), parameters.file("sslkey")) {
         (Some(cert), Some(key)) => Ok(Some((cert, key))),
-        (None, _) if said.text("sslcertmode") == Some("require") => Err("sslcertmode=require needs sslcert".into()),
+        (None, _) if parameters.text("sslcertmode") == Some("require") => Err("sslcertmode=require needs sslcert".into()),
         (None, None) => Ok(None),
         _ => Err("only one of sslcert and sslkey is named; a certificate is shown with its key".into()),
     }
 }
 
-/// Verifies what the mode asks for: nothing, the authority, or the authority and the name.
-fn verifier(said: &Parameters, provider: Arc<CryptoProvider>) -> Result<CertificateVerifier, String> {
-    let root = said.file("sslrootcert");
-    let verifies = match said.mode() {
+/// Builds the verifier that `sslmode` requires: no verification, the CA only, or the CA and the host name.
+fn verifier(parameters: &Parameters, provider: Arc<CryptoProvider>) -> Result<CertificateVerifier, String> {
+    let root = parameters.file("sslrootcert");
+    let verifies = match parameters.ssl_mode() {
         "verify-ca" | "verify-full" => true,
-        // With authorities given, `require` verifies them: so does libpq.
+        // As in libpq, `require` verifies the CA if root certificates are given.
         "require" => root.is_some(),
         _ => false,
     };
     if !verifies {
-        return Ok(CertificateVerifier::of_nothing(provider));
+        return Ok(CertificateVerifier::accept_any(provider));
     }
-    let names = said.mode() == "verify-full";
+    let check_hostname = parameters.ssl_mode() == "verify-full";
     let Some(root) = root.filter(|path| *path != Path::new("system")) else {
-        // Those of the system, wherever it has them, or of SSL_CERT_FILE and SSL_CERT_DIR.
+        // Use the system's CAs, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`.
         let found = rustls_native_certs::load_native_certs();
         if found.certs.is_empty() {
             let errors: Vec<String> = found.errors.iter().map(ToString::to_string).collect();
             return Err(format!("the system trusts no authorities; name a file in sslrootcert {}", errors.join("; ")));
         }
-        return CertificateVerifier::new(found.certs, names, provider)
+        return CertificateVerifier::new(found.certs, check_hostname, provider)
             .map_err(|e| format!("the system's authorities: {e}"));
     };
-    let what = |e: &dyn std::fmt::Display| format!("sslrootcert {}: {e}", root.display());
-    let read = CertificateDer::pem_file_iter(root).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    CertificateVerifier::new(read.map_err(|e| what(&e))?, names, provider).map_err(|e| what(&e))
+    let file_error = |e: &dyn std::fmt::Display| format!("sslrootcert {}: {e}", root.display());
+    let roots = CertificateDer::pem_file_iter(root).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    CertificateVerifier::new(roots.map_err(|e| file_error(&e))?, check_hostname, provider).map_err(|e| file_error(&e))
 }

@@ -1,4 +1,4 @@
-//! A [`Problem`] as a message, and back.
+//! Converts a [`Problem`] to its protobuf message and back.
 
 use super::admin as pb;
 use crate::problem::{Details, Kind, Problem, Server};
@@ -33,7 +33,7 @@ impl From<pb::Problem> for Problem {
     }
 }
 
-/// An earlier version sends only the text.
+/// Returns the received problem, or builds one from the text, which is all that an older version sends.
 #[must_use]
 pub fn received(problem: Option<pb::Problem>, text: String) -> Problem {
     problem.map_or_else(|| text.into(), Problem::from)

@@ -1,4 +1,4 @@
-//! How untorn's gRPC servers are set up, and what a status says.
+//! The settings of untorn's gRPC servers, and error messages for gRPC statuses.
 
 use crate::limits::{GRPC_CALL_MS_MAX, GRPC_HEADER_BYTES_MAX, GRPC_KEEPALIVE_MS, GRPC_STREAMS_MAX, GRPC_WINDOW_BYTES};
 use std::error::Error;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use tonic::Status;
 use tonic::transport::Server;
 
-/// A server with untorn's settings and no services yet.
+/// Returns a server builder with untorn's settings and no services.
 #[must_use]
 pub fn server() -> Server {
     let keepalive = Some(Duration::from_millis(GRPC_KEEPALIVE_MS));
@@ -20,31 +20,27 @@ pub fn server() -> Server {
         .timeout(Duration::from_millis(GRPC_CALL_MS_MAX))
 }
 
-/// Waits for a call's whole answer. The deadline that tonic keeps ends when the answer begins, and one that never ends would be
-/// waited for for ever.
-///
-/// # Errors
-/// The call's, or that the answer does not end.
-pub async fn whole<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    let answer = tokio::time::timeout(Duration::from_millis(GRPC_CALL_MS_MAX), call).await;
-    answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("the answer began, and does not end")))
+/// Waits for a call's complete response, with a timeout. tonic's own deadline ends when the response starts, so a response that never finishes would block forever.
+pub async fn complete_response<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    let result = tokio::time::timeout(Duration::from_millis(GRPC_CALL_MS_MAX), call).await;
+    result.unwrap_or_else(|_| Err(Status::deadline_exceeded("the answer began, and does not end")))
 }
 
-/// What a status says, with the causes that tonic keeps beneath it: "tcp connect error" alone helps nobody.
+/// Describes a status including its underlying causes, since "tcp connect error" alone is not helpful.
 #[must_use]
 pub fn describe(status: &Status) -> String {
     let text = format!("{:?}: {}", status.code(), status.message());
     with_causes(text, status.source())
 }
 
-/// A sentence with the causes beneath it that it does not tell already.
+/// Appends each cause in the chain to the text, unless the text already contains it.
 #[must_use]
 pub fn with_causes(mut text: String, mut cause: Option<&(dyn Error + 'static)>) -> String {
     while let Some(error) = cause {
-        let beneath = error.to_string();
-        if !text.contains(&beneath) {
+        let message = error.to_string();
+        if !text.contains(&message) {
             text.push_str(": ");
-            text.push_str(&beneath);
+            text.push_str(&message);
         }
         cause = error.source();
     }

@@ -1,40 +1,32 @@
-//! Conversions between the vocabulary and the messages that several services use. From the wire nothing is taken on
-//! trust: what is missing or cannot be is [`Malformed`], which names the field.
+//! Conversions between the core record types and the messages that several services share. Received messages are validated: a missing or invalid field yields [`Malformed`], which names the field.
 
 use super::cdc as pb;
 use crate::record::{Cell, Column, OpId, Row, SourceTransactionId};
 use bytes::Bytes;
 use std::borrow::Cow;
 
-/// A message that does not say what it must.
+/// A message with a missing or invalid field.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("malformed message: field `{field}` {fault}")]
 pub struct Malformed {
     /// The field, as a path within its message.
     pub field: &'static str,
-    /// What is wrong with it.
+    /// What is wrong with the field.
     pub fault: Cow<'static, str>,
 }
 
 impl Malformed {
-    /// A fault in this field.
     pub fn new(field: &'static str, fault: impl Into<Cow<'static, str>>) -> Self {
         Self { field, fault: fault.into() }
     }
 }
 
-/// The value of a field that must be there.
-///
-/// # Errors
-/// [`Malformed`] when it is not.
+/// Returns the value of a required field, or [`Malformed`] if it is missing.
 pub fn required<T>(field: &'static str, value: Option<T>) -> Result<T, Malformed> {
     value.ok_or_else(|| Malformed::new(field, "is missing"))
 }
 
-/// A position that must be there.
-///
-/// # Errors
-/// [`Malformed`] when it is not.
+/// Returns a required position, or [`Malformed`] if it is missing.
 pub fn op_id(field: &'static str, value: Option<pb::OpId>) -> Result<OpId, Malformed> {
     required(field, value).map(OpId::from)
 }
@@ -76,7 +68,7 @@ impl From<pb::Column> for Column {
 }
 
 impl From<Row> for pb::Row {
-    /// The row without an `old_key`.
+    /// Converts the row, leaving `old_key` empty.
     fn from(row: Row) -> Self {
         let mut out = Self { schema_version: row.schema_version, ..Self::default() };
         out.values.reserve_exact(row.cells.len());
@@ -100,7 +92,7 @@ impl From<Row> for pb::Row {
 impl TryFrom<pb::Row> for Row {
     type Error = Malformed;
 
-    /// The row; its `old_key` is the caller's to look at first.
+    /// Converts the row. Its `old_key` is ignored, so the caller must check it first.
     fn try_from(row: pb::Row) -> Result<Self, Malformed> {
         let mut cells: Vec<Cell> = row.values.into_iter().map(Cell::Text).collect();
         let named = [

@@ -1,35 +1,31 @@
-//! What a source hands over at once.
+//! The batches and chunks that a source delivers.
 
 use super::{HybridTime, OpId, Record, SourceTransactionId, TableSchema, Write, WriteOp};
 use std::time::Duration;
 
-/// A run of records of one stream.
+/// A batch of consecutive records of one stream.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct SourceBatch {
-    /// The records in stream order, each with its position; positions rise, and all lie above the batch before. Only
-    /// Schema records may share the position of the record that follows them.
+    /// The records in stream order, each with its position. Positions increase, and are all after the previous batch. Only Schema records may share the position of the record that follows them.
     pub records: Vec<(OpId, Record)>,
-    /// Chunks that took their place in this batch: the transaction that ends here was sent before its end.
+    /// The chunks that this batch adopts: their transaction ends here, but was streamed before its end.
     pub adopted: Vec<ChunkOrigin>,
-    /// The numbers that the server gave the other transactions whose branches open in this batch, by where they open, rising.
-    /// Empty for sources that are never copied.
-    pub numbers: Vec<(OpId, u32)>,
-    /// The position to resume after once this batch is durable: at or above the last record's.
+    /// The xids of the other transactions whose branches open in this batch, sorted by opening position. Empty for sources that are never copied.
+    pub xids: Vec<(OpId, u32)>,
+    /// The position to resume after once this batch is durable: at or after the last record's.
     pub upto: OpId,
-    /// How far the stream is known to have come although it carried nothing (a keepalive's end position): counts only
-    /// once everything before it in its connection is durable. At or above `upto`, or zero.
+    /// The position that the stream is known to have reached without carrying records (a keepalive's end position). Valid only once everything before it on its connection is durable. At least `upto`, or zero.
     pub head: OpId,
-    /// The source's clock when it sent this, for lag; zero when it did not say.
+    /// The source's clock when it sent the batch, for measuring lag; zero if unknown.
     pub sent_at: HybridTime,
-    /// Of a PostgreSQL source: the last commit at or below `upto`, if that is not the one of the batch before.
+    /// For a PostgreSQL source: the last commit at or before `upto`, if it differs from the previous batch's.
     pub last_commit: Option<super::LastCommit>,
-    /// About how many bytes the records take in memory.
+    /// The records' approximate size in memory.
     pub bytes: usize,
 }
 
 impl SourceBatch {
-    /// How long ago the newest commit of these was when the source sent the last of them, by its own clock; `None` without a
-    /// commit.
+    /// Returns the age of the batch's newest commit when the source sent its last record, by the source's clock; `None` if the batch has no commit.
     #[must_use]
     pub fn lateness(&self) -> Option<Duration> {
         let committed = self.records.iter().rev().find_map(|(_, record)| match record {
@@ -40,55 +36,50 @@ impl SourceBatch {
     }
 }
 
-/// Where the chunks of a transaction that was sent before its end are staged, and what became of them.
+/// Identifies the staged chunks of a transaction that was streamed before its end, and which of them are valid.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChunkOrigin {
-    /// The transaction that they belong to, as the batch's records name it.
+    /// The transaction that they belong to, by the ID that the batch's records use.
     pub transaction: SourceTransactionId,
     /// Where its branch opened: its end position, index 1.
     pub opened: OpId,
-    /// Which connection brought them; a number that no other connection of the stream has.
+    /// The connection that delivered them; unique among the stream's connections.
     pub connection: u64,
-    /// The transaction's number within that connection (PostgreSQL's xid).
+    /// The transaction's ID within that connection (PostgreSQL's xid).
     pub xid: u32,
-    /// Sub-transactions that were rolled back: their chunks do not count.
+    /// Subtransactions that were rolled back, whose chunks are ignored.
     pub rolled_back: Vec<u32>,
-    /// How many writes count, over all chunks.
+    /// The number of valid writes in all chunks.
     pub records: u64,
 }
 
-/// A chunk of a transaction that has not ended. It has no position yet: it is staged under its connection and thrown
-/// away with it, and takes its position from the [`ChunkOrigin`] of the batch that ends the transaction.
+/// A chunk of an unfinished transaction. It has no position yet: it is staged under its connection and discarded with it, and gets its position from the [`ChunkOrigin`] of the batch that ends the transaction.
 #[derive(Clone, PartialEq, Debug)]
 pub struct StagedChunk {
-    /// Which connection brought it.
+    /// The connection that delivered it.
     pub connection: u64,
-    /// The transaction's number within that connection.
+    /// The transaction's ID within that connection.
     pub xid: u32,
-    /// The sub-transaction that wrote it (equal to `xid` for the top one).
+    /// The subtransaction that wrote it (equal to `xid` for the top-level transaction).
     pub sub_xid: u32,
-    /// Shapes of the tables that it writes to.
+    /// The schemas of the tables that it writes to.
     pub schemas: Vec<TableSchema>,
-    /// The writes; their positions are only their order (term 0, index counting up within the transaction). One whose
-    /// unchanged cells are filled from another key stands first: what it is filled from lies in earlier chunks, or in
-    /// transactions before.
+    /// The writes; their positions only give their order (term 0, with the index counting up within the transaction). A write whose unchanged cells are filled from another key always comes first, so the row that it is filled from is in an earlier chunk or transaction.
     pub writes: Vec<Write>,
-    /// Sub-transactions that were rolled back so far: nothing is filled from their chunks. Only said where the first
-    /// write is to be filled.
+    /// Subtransactions rolled back so far, from whose chunks nothing is filled. Set only if the first write needs filling.
     pub rolled_back: Vec<u32>,
-    /// About how many bytes they take in memory.
+    /// The writes' approximate size in memory.
     pub bytes: usize,
 }
 
-/// Chunks of a transaction that has not ended, and that nothing will adopt: the source rolled it back, or sent again what was
-/// taken before.
+/// Chunks of an unfinished transaction that will never be adopted: the source rolled it back, or resent what was already consumed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DroppedChunks {
-    /// Which connection brought them.
+    /// The connection that delivered them.
     pub connection: u64,
-    /// The transaction's number within that connection.
+    /// The transaction's ID within that connection.
     pub xid: u32,
-    /// Only those of this sub-transaction, and others go on to come; `None` is all of them.
+    /// If set, only this subtransaction's chunks are dropped, and others keep arriving; `None` drops all.
     pub sub_xid: Option<u32>,
 }
 

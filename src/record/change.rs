@@ -1,4 +1,4 @@
-//! What a stream carries.
+//! The records that a stream carries.
 
 use super::{BranchId, HybridTime, Key, Marker, OpId, Row, SourceTransactionId, TableId, TableSchema};
 use serde::{Deserialize, Serialize};
@@ -6,23 +6,19 @@ use serde::{Deserialize, Serialize};
 /// What a write does to its key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum WriteOp {
-    /// The row is now this. `fill_from` is given when an update changed the key and unchanged cells must be filled from
-    /// the old one. The old key's delete is a write of its own and comes after this one, so that the old key's newest
-    /// earlier write is the row to fill from. At the head of a chunk it is filled before it is stored, from whichever
-    /// replica tablet holds the old key; elsewhere when its transaction is applied, and both keys must live on one.
+    /// Sets the row. `fill_from` is set when an update changed the key, and unchanged cells must be filled from the old key. The old key's delete is a separate write that follows this one, so the old key's newest earlier write is the row to fill from. At the start of a chunk, the row is filled before it is stored, from whichever replica tablet has the old key; elsewhere it is filled when its transaction is applied, and both keys must be on the same tablet.
     Put {
         row: Row,
-        /// The key that unchanged cells are filled from, when it is another than the write's.
+        /// The key that unchanged cells are filled from, if it differs from the write's key.
         fill_from: Option<Key>,
-        /// The source did not have the key before. `false` also where that is not known.
+        /// Whether the key did not exist at the source before. Also `false` if that is unknown.
         is_insert: bool,
     },
-    /// The row is gone. Under a key that names a content and no row ([`Key::of_content`]) exactly one of the identical rows
-    /// is, and the replica tablet settles which when it applies the transaction.
+    /// Deletes the row. If the key identifies only a row's content ([`Key::of_content`]), exactly one of the identical rows is deleted, and the replica tablet chooses which when it applies the transaction.
     Delete,
-    /// All rows of the table that this stream wrote are gone; the key is empty. Goes to every replica tablet.
+    /// Deletes all rows of the table that this stream wrote; the key is empty. Sent to every replica tablet.
     Truncate,
-    /// As a delete under a key that names a content, and what that is: a replica that has no such keys looks for it.
+    /// Like a delete by content key, but includes the content, so that a replica without such keys can search for the row.
     Remove(Row),
 }
 
@@ -34,27 +30,27 @@ pub struct Write {
     pub table: TableId,
     /// The key; empty for [`WriteOp::Truncate`].
     pub key: Key,
-    /// What happens to it.
+    /// The operation on the key.
     pub op: WriteOp,
 }
 
-/// An involved source tablet as a Commit record names it, by the source's own name.
+/// A source tablet that a Commit record lists as involved, by the source's own name for it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct InvolvedTablet {
     /// The source tablet's name.
     pub tablet: String,
-    /// How many Write records its stream carries of this transaction, where the source knows it.
+    /// How many Write records its stream carries for this transaction, if the source knows.
     pub records: Option<u64>,
 }
 
-/// Who is involved in a transaction, as far as its Commit record says.
+/// The source tablets involved in a transaction, according to its Commit record.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Involved {
     /// The record lists them (`cdc`).
     Listed(Vec<InvolvedTablet>),
     /// Only the stream that carries the record (an ordinary PostgreSQL commit).
     OnlyThisStream,
-    /// Unknown: found out by discovery (a COMMIT PREPARED).
+    /// Unknown, and determined by discovery (a COMMIT PREPARED).
     Discovered,
 }
 
@@ -63,47 +59,44 @@ pub enum Involved {
 pub enum Record {
     /// The source began a transaction, and this stream will carry its Commit or Aborted record.
     Created { transaction: SourceTransactionId },
-    /// The transaction was alive when this record was written.
+    /// The transaction was still running when this record was written.
     Pending { transaction: SourceTransactionId },
     /// A write of a transaction.
     Write { transaction: SourceTransactionId, write: Write },
     /// This stream has now carried every record of the transaction.
     Applying {
         transaction: SourceTransactionId,
-        /// How many Write records that were, where the source counts them.
+        /// The number of Write records, if the source counts them.
         records: Option<u64>,
-        /// When the branch was prepared, for sources that find out later which use of an id it belongs to.
+        /// When the branch was prepared, for sources where the use of the ID that it belongs to is determined later.
         prepared_at: Option<HybridTime>,
-        /// What the source will end this branch by, where that is not the transaction's id: the full gid, when
-        /// `gid_pattern` takes only a part of it. Kept with the open branch, because a stream that resumes behind this
-        /// record finds the branch by nothing else.
+        /// The name under which the source will end this branch, if it differs from the transaction's ID: the full gid, when `gid_pattern` matches only part of it. Stored with the open branch, because a stream that resumes after this record has no other way to find the branch.
         label: Option<String>,
     },
-    /// An ordinary transaction is a part of a marked one. Stands between its Applying and Commit records.
+    /// An ordinary transaction is a part of a marked one. Appears between its Applying and Commit records.
     Marked { transaction: SourceTransactionId, marker: Marker },
     /// The source committed the transaction.
     Commit {
         transaction: SourceTransactionId,
-        /// The branch of this stream that the record ends, for sources whose branches end one by one (PostgreSQL).
+        /// The branch of this stream that the record ends, for sources whose branches end individually (PostgreSQL).
         branch: Option<BranchId>,
         /// The source's commit time.
         time: HybridTime,
         involved: Involved,
     },
-    /// The source aborted the transaction, or (with a branch) rolled that branch back.
+    /// The source aborted the transaction or, if `branch` is set, rolled back that branch.
     Aborted {
         transaction: SourceTransactionId,
-        /// The one branch that was rolled back, for sources whose branches end one by one.
+        /// The branch that was rolled back, for sources whose branches end individually.
         branch: Option<BranchId>,
     },
-    /// This stream has carried every write, Applying and Commit record that it will ever carry of transactions
-    /// committed at or below this time.
+    /// This stream has carried all of its Write, Applying and Commit records for transactions that committed at or before this time.
     SafeTime { time: HybridTime },
-    /// The shape of a table, before the first write that uses it.
+    /// A table's schema, sent before the first write that uses it.
     Schema(TableSchema),
     /// This source tablet was split; its stream ends here.
     Split {
-        /// The names of the tablets that go on in its place.
+        /// The names of the tablets that replace it.
         children: Vec<String>,
     },
 }

@@ -1,14 +1,13 @@
-//! The envelope of everything that untorn keeps: a version byte, a checksum, then postcard's bytes.
+//! The envelope for everything that untorn persists: a version byte, a checksum, then the postcard encoding.
 //!
-//! Layout: `version: u8`, `crc32: u32` little-endian over version and payload, payload. A reader refuses another version than
-//! its own by name, and a checksum that does not match as damage. Enums in payloads grow only at their end.
+//! Layout: `version: u8`, `crc32: u32` little-endian over version and payload, payload. A reader rejects any version other than its own with an explicit error, and reports a checksum mismatch as corruption. Enums in payloads may gain variants only at the end.
 
 use serde::{Deserialize, Serialize};
 
 /// Bytes before the payload.
 const HEADER: usize = 5;
 
-/// Why bytes could not be read back.
+/// Why bytes could not be decoded.
 #[derive(Debug, thiserror::Error, Clone, PartialEq, Eq)]
 pub enum CodecError {
     /// Written by a newer untorn.
@@ -19,7 +18,7 @@ pub enum CodecError {
         /// The newest one this build knows.
         known: u8,
     },
-    /// Written by an older untorn, in a form that this one does not read.
+    /// Written by an older untorn, in a format that this one cannot read.
     #[error(
         "format version {found} is older than {oldest}, the oldest this untorn reads; run the untorn that wrote it, or \
          begin with an empty data_dir and a new copy"
@@ -30,7 +29,7 @@ pub enum CodecError {
         /// The oldest one this build reads.
         oldest: u8,
     },
-    /// Not what was written: too short, a wrong checksum, or no valid payload.
+    /// The bytes are corrupt: too short, a wrong checksum, or an invalid payload.
     #[error("damaged: {0}")]
     Damaged(String),
 }
@@ -42,35 +41,29 @@ pub enum CodecError {
 pub fn encode<T: Serialize>(version: u8, value: &T) -> Result<Vec<u8>, CodecError> {
     // Most values are small rows: growing to them byte by byte costs more than encoding them.
     let mut out = Vec::with_capacity(256);
-    encode_behind(version, value, &mut out)?;
+    encode_into(version, value, &mut out)?;
     Ok(out)
 }
 
-/// As [`encode`], behind what is there.
-///
-/// # Errors
-/// As [`encode`].
-pub fn encode_behind<T: Serialize>(version: u8, value: &T, out: &mut Vec<u8>) -> Result<(), CodecError> {
+/// Like [`encode`], but appends to `out`.
+pub fn encode_into<T: Serialize>(version: u8, value: &T, out: &mut Vec<u8>) -> Result<(), CodecError> {
     let start = out.len();
     out.extend_from_slice(&[version, 0, 0, 0, 0]);
-    payload_behind(value, out)?;
+    encode_payload_into(value, out)?;
     let (header, payload) = out[start..].split_at_mut(HEADER);
     header[1..].copy_from_slice(&checksum(version, payload).to_le_bytes());
     Ok(())
 }
 
-/// A value's bytes without the envelope, behind what is there.
-///
-/// # Errors
-/// As [`encode`].
-pub fn payload_behind<T: Serialize>(value: &T, out: &mut Vec<u8>) -> Result<(), CodecError> {
-    postcard::serialize_with_flavor(value, Behind(out)).map_err(|e| CodecError::Damaged(e.to_string()))
+/// Appends a value's encoding to `out`, without the envelope.
+pub fn encode_payload_into<T: Serialize>(value: &T, out: &mut Vec<u8>) -> Result<(), CodecError> {
+    postcard::serialize_with_flavor(value, Appender(out)).map_err(|e| CodecError::Damaged(e.to_string()))
 }
 
-/// Where postcard's bytes go.
-struct Behind<'a>(&'a mut Vec<u8>);
+/// A postcard output that appends to a vector.
+struct Appender<'a>(&'a mut Vec<u8>);
 
-impl postcard::ser_flavors::Flavor for Behind<'_> {
+impl postcard::ser_flavors::Flavor for Appender<'_> {
     type Output = ();
 
     fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
@@ -88,10 +81,10 @@ impl postcard::ser_flavors::Flavor for Behind<'_> {
     }
 }
 
-/// Decodes what [`encode`] wrote under `version`. What `T` borrows, it borrows from `bytes`.
+/// Decodes what [`encode`] wrote under `version`. `T` may borrow from `bytes`.
 ///
 /// # Errors
-/// [`CodecError::Newer`] and [`CodecError::Older`] for another version; [`CodecError::Damaged`] for everything else.
+/// [`CodecError::Newer`] or [`CodecError::Older`] for a different version; [`CodecError::Damaged`] for everything else.
 pub fn decode<'a, T: Deserialize<'a>>(version: u8, bytes: &'a [u8]) -> Result<T, CodecError> {
     let (Some(&found), Some(sum), Some(payload)) = (bytes.first(), bytes.get(1..HEADER), bytes.get(HEADER..)) else {
         return Err(CodecError::Damaged(format!("only {} bytes", bytes.len())));

@@ -1,31 +1,24 @@
-//! Keys of rows that have none of their own.
+//! Synthetic keys for rows of tables without a key.
 //!
-//! A table without a primary key under identity FULL may hold one row several times, and an update or delete carries the
-//! whole old row: it concerns exactly one of the identical ones, and any of them will do. So a row's key is made of its
-//! **content** and the **place** that it came from:
+//! A table with REPLICA IDENTITY FULL and no primary key may contain identical rows, and an update or delete carries the whole old row: it affects exactly one of the identical rows, and any of them will do. So a row's key consists of its **content** and its **origin**:
 //!
-//! * the content part is a hash of the stream's name and of every value that is not NULL, by its column's name. Identical
-//!   rows share it, so they live on one replica tablet and sort next to one another; a column that was added and is NULL
-//!   changes nothing; rows of two servers never share it, so a key has one writer;
-//! * the place is where the row stood in the stream's WAL, or its number in a copy: unique, and the same when it is sent
-//!   again.
+//! * the content part is a hash of the stream's name and of every non-NULL value with its column's name. Identical rows share it, so they are on one replica tablet and sort next to each other; an added column that is NULL changes nothing; rows from two servers never share it, so a key has one writer;
+//! * the origin is the row's position in the stream's WAL, or its ordinal in a copy: it is unique, and the same when the row is resent.
 //!
-//! A **delete of the content part alone** means: one of these rows is gone. Which one is settled by the replica tablet when
-//! it applies the transaction, in commit order; from then on it is an ordinary delete of that row's key. Reads, checksums,
-//! collection and read points know nothing of all this: `n` identical rows are `n` keys.
+//! A **delete of the content part alone** deletes one of these rows. The replica tablet chooses which when it applies the transaction, in commit order; from then on it is an ordinary delete of that row's key. Reads, checksums, garbage collection and read points are unaware of all this: `n` identical rows are `n` keys.
 
 use super::{Cell, Column, Key};
 use sha2::{Digest, Sha256};
 
-/// What a content part begins with: no column's text begins so in a key, where 0x00 is followed by 0xFF or 0x01.
-const MARK: [u8; 2] = [0, 2];
-/// Bytes of the hash that count. Half of SHA-256: who fills a table on purpose finds no two rows that collide.
+/// The prefix of a content part. No column's text starts like this in a key, where 0x00 is always followed by 0xFF or 0x01.
+const CONTENT_PREFIX: [u8; 2] = [0, 2];
+/// The number of hash bytes used. Half of SHA-256 is enough to keep an attacker from finding two rows that collide.
 const HASH_BYTES: usize = 16;
-/// Bytes of a content part: the mark, the hash as hex, and what ends a column.
-const CONTENT_BYTES: usize = MARK.len() + 2 * HASH_BYTES + 2;
+/// The length of a content part: the prefix, the hash in hex, and the column terminator.
+const CONTENT_BYTES: usize = CONTENT_PREFIX.len() + 2 * HASH_BYTES + 2;
 
 impl Key {
-    /// The content part of a row without a key.
+    /// Returns the content part of the key for a row of a table without a key.
     #[must_use]
     pub fn of_content(stream: &str, columns: &[Column], cells: &[Cell]) -> Self {
         let mut values: Vec<(&str, &[u8])> = columns
@@ -34,7 +27,7 @@ impl Key {
             .filter_map(|(column, cell)| match cell {
                 Cell::Null => None,
                 Cell::Text(text) => Some((column.name.as_str(), &text[..])),
-                // No value looks like this: text has no zero bytes.
+                // No real value looks like this, because text contains no zero bytes.
                 Cell::Unchanged => Some((column.name.as_str(), &[0][..])),
             })
             .collect();
@@ -47,44 +40,43 @@ impl Key {
         }
         let hash = hash.finalize().iter().take(HASH_BYTES).fold(0, |hash, &byte| hash << 8 | u128::from(byte));
         let text = format!("{hash:0width$x}", width = 2 * HASH_BYTES);
-        Self([&MARK[..], text.as_bytes(), &[0, 1]].concat().into())
+        Self([&CONTENT_PREFIX[..], text.as_bytes(), &[0, 1]].concat().into())
     }
 
-    /// The key of a row with this content: the `nth` from this place in the WAL. Rows of a copy, which come first, are
-    /// numbered at place 0. Keys of one content sort by place.
+    /// Returns the key of the `nth` row with this content from WAL position `lsn`. Copied rows use position 0, and so come first. Keys with the same content sort by position.
     #[must_use]
-    pub fn at_place(&self, place: u64, nth: u64) -> Self {
-        Self([&self.0[..], format!("{place:016x}/{nth:016x}").as_bytes(), &[0, 1]].concat().into())
+    pub fn with_origin(&self, lsn: u64, nth: u64) -> Self {
+        Self([&self.0[..], format!("{lsn:016x}/{nth:016x}").as_bytes(), &[0, 1]].concat().into())
     }
 
-    /// What decides where the row lives and what waits for what: the content part where there is one, else all of it.
+    /// Returns the part of a key that determines routing and conflicts: the content part if there is one, otherwise the whole key.
     #[must_use]
-    pub fn shared(key: &[u8]) -> &[u8] {
-        if key.starts_with(&MARK) { key.get(..CONTENT_BYTES).unwrap_or(key) } else { key }
+    pub fn routing_part(key: &[u8]) -> &[u8] {
+        if key.starts_with(&CONTENT_PREFIX) { key.get(..CONTENT_BYTES).unwrap_or(key) } else { key }
     }
 
-    /// Whether this names a content, or a row by its content.
+    /// Whether the key starts with a content part.
     #[must_use]
     pub fn has_content(key: &[u8]) -> bool {
-        key.starts_with(&MARK)
+        key.starts_with(&CONTENT_PREFIX)
     }
 
-    /// Whether this names a content and no row.
+    /// Whether the key is a content part alone, which identifies no particular row.
     #[must_use]
     pub fn is_content(key: &[u8]) -> bool {
-        key.len() == CONTENT_BYTES && key.starts_with(&MARK)
+        key.len() == CONTENT_BYTES && key.starts_with(&CONTENT_PREFIX)
     }
 
-    /// The key whose [`Key::columns`] these are, if it has a content part.
+    /// Returns this key with the content prefix prepended, which restores a content key that was rebuilt from its [`Key::columns`].
     #[must_use]
-    pub fn marked(&self) -> Self {
-        Self([&MARK[..], &self.0].concat().into())
+    pub fn with_content_prefix(&self) -> Self {
+        Self([&CONTENT_PREFIX[..], &self.0].concat().into())
     }
 
-    /// What follows the mark of a content part; all of another key.
+    /// Returns the key without its content prefix, if it has one.
     #[must_use]
-    pub fn unmarked(key: &[u8]) -> &[u8] {
-        key.strip_prefix(&MARK).unwrap_or(key)
+    pub fn strip_content_prefix(key: &[u8]) -> &[u8] {
+        key.strip_prefix(&CONTENT_PREFIX).unwrap_or(key)
     }
 }
 
@@ -116,7 +108,7 @@ mod tests {
     fn where_rows_live_never_changes() {
         let content = Key::of_content("shard-a", &columns(&["x", "y"]), &[text("1"), Cell::Null]);
         assert_eq!(&content.0[..], b"\0\x02c3397b68b83e37a44fe95407fa25242c\0\x01", "part of the persisted format");
-        assert_eq!(&content.at_place(0x2a, 1).0[36..], b"000000000000002a/0000000000000001\0\x01");
+        assert_eq!(&content.with_origin(0x2a, 1).0[36..], b"000000000000002a/0000000000000001\0\x01");
     }
 
     proptest! {
@@ -126,17 +118,17 @@ mod tests {
             let names: Vec<&str> = names.iter().map(String::as_str).collect();
             let cells: Vec<Cell> = cells.iter().map(|cell| text(cell)).collect();
             let content = Key::of_content("a", &columns(&names), &cells);
-            let row = content.at_place(at, nth);
+            let row = content.with_origin(at, nth);
             prop_assert!(Key::is_content(&content.0) && !Key::is_content(&row.0));
-            prop_assert_eq!(Key::shared(&row.0), &content.0[..]);
+            prop_assert_eq!(Key::routing_part(&row.0), &content.0[..]);
             prop_assert_eq!(row.columns().map(|columns| columns.len()), Some(2));
-            prop_assert!(content.at_place(at, nth) < content.at_place(at.saturating_add(1), 0) || at == u64::MAX);
+            prop_assert!(content.with_origin(at, nth) < content.with_origin(at.saturating_add(1), 0) || at == u64::MAX);
         }
 
         #[test]
         fn no_key_of_columns_is_taken_for_a_content(columns in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..40), 1..3)) {
             let key = Key::from_columns(columns.iter().map(Vec::as_slice));
-            prop_assert_eq!(Key::shared(&key.0), &key.0[..]);
+            prop_assert_eq!(Key::routing_part(&key.0), &key.0[..]);
         }
     }
 }

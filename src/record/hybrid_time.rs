@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
-/// Bits of the logical counter, the low ones (as in YugabyteDB, the nearest ancestor).
+/// The number of low bits used for the logical counter (as in YugabyteDB, the closest precedent).
 const LOGICAL_BITS: u32 = 12;
 
 /// Microseconds since the epoch in the high 52 bits, a logical counter in the low 12. Printed as a decimal string in
@@ -16,13 +16,13 @@ impl HybridTime {
     pub const MIN: Self = Self(0);
     pub const MAX: Self = Self(u64::MAX);
 
-    /// From its 64 bits.
+    /// Creates a hybrid time from its 64-bit representation.
     #[must_use]
     pub const fn from_u64(value: u64) -> Self {
         Self(value)
     }
 
-    /// Its 64 bits.
+    /// Returns the 64-bit representation.
     #[must_use]
     pub const fn to_u64(self) -> u64 {
         self.0
@@ -49,19 +49,19 @@ impl HybridTime {
         self.0 & ((1 << LOGICAL_BITS) - 1)
     }
 
-    /// The smallest hybrid time above this one.
+    /// Returns the smallest hybrid time after this one.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0.saturating_add(1))
     }
 
-    /// The largest hybrid time below this one; `MIN` has none and stays.
+    /// Returns the largest hybrid time before this one, saturating at `MIN`.
     #[must_use]
     pub const fn previous(self) -> Self {
         Self(self.0.saturating_sub(1))
     }
 
-    /// How far this time lies behind `now`, in seconds; 0 when it lies ahead.
+    /// Returns how many seconds this time is before `now`; 0 if it is after `now`.
     #[must_use]
     pub fn seconds_behind(self, now: Self) -> f64 {
         now.micros().saturating_sub(self.micros()) as f64 / 1e6
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_come_back() {
+    fn components_round_trip() {
         let time = HybridTime::from_micros(1_700_000_000_000_000);
         assert_eq!(time.micros(), 1_700_000_000_000_000);
         assert_eq!(time.next().logical(), 1);

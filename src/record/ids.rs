@@ -1,4 +1,4 @@
-//! Names that must not be mixed up, each a type of its own.
+//! Identifiers that must not be mixed up, each with its own type.
 
 use super::OpId;
 use byteview::ByteView;
@@ -26,89 +26,82 @@ macro_rules! number {
 }
 
 number! {
-    /// A tablet of the source universe, and the stream it sends. The log gives the number when the stream joins; its
-    /// name stands in the configuration. Never a [`ReplicaTabletId`]: the two universes need not be cut the same way.
+    /// A source tablet, and the stream that it sends. The log assigns the ID when the stream joins; its name is in the configuration. Unrelated to [`ReplicaTabletId`]: the source and the replica need not be sharded the same way.
     SourceTabletId(u32), "s"
 }
 number! {
-    /// A tablet of the replica universe. The log gives the number when the tablet joins the map.
+    /// A replica tablet. The log assigns the ID when the tablet is added to the map.
     ReplicaTabletId(u32), "r"
 }
 number! {
-    /// A replicated table. The log gives the number when the table's name is first heard; equal names from several
-    /// source tablets are one table.
+    /// A replicated table. The log assigns the ID when it first sees the table's name; tables of the same name from several source tablets are one table.
     TableId(u32), "t"
 }
 number! {
-    /// untorn's own number of a transaction: given by the fold, in the order in which the log hears of transactions.
+    /// untorn's own ID for a transaction, assigned in the order in which transactions appear in the log.
     TransactionId(u64), "x"
 }
 number! {
-    /// A place in the transaction log; the first entry stands at 1, and 0 is before it.
+    /// A position in the transaction log. The first entry is at 1, and 0 is before it.
     LogPosition(u64), "p"
 }
 number! {
-    /// The number of the current owner of a log, or of a stream's puller. A higher one fences the lower one out.
+    /// The epoch of a log's current owner, or of a stream's puller. A higher epoch fences out lower ones.
     Epoch(u64), "e"
 }
 
 impl LogPosition {
-    /// The place after this one.
+    /// Returns the next position.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0 + 1)
     }
 }
 
-/// What the source calls a transaction: its id and its incarnation. A source may use an id again; then the incarnation
-/// differs, and it is another transaction. For PostgreSQL the id is the gid's `txn` group (or
-/// [`SourceTransactionId::ordinary`]), its streams always say incarnation 0, and the coordinator tells the uses apart.
+/// The source's identifier for a transaction: its ID and its incarnation. A source may reuse an ID; the incarnation then differs, and it is a different transaction. For PostgreSQL the ID is the gid's `txn` group (or [`SourceTransactionId::ordinary`]), streams always report incarnation 0, and the coordinator distinguishes the uses.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct SourceTransactionId {
-    /// The source's bytes: a uuid, a gid, … They are compared and looked up many times a transaction, and nearly all are few
-    /// enough to stand here.
+    /// The source's bytes, such as a UUID or a gid. They are compared and looked up many times per transaction, and nearly always short enough to be stored inline.
     pub id: ByteView,
-    /// Which use of the id this is.
+    /// Which use of the ID this is.
     pub incarnation: u32,
 }
 
 impl SourceTransactionId {
-    /// The first use of an id.
+    /// Returns the first use of an ID.
     #[must_use]
     pub fn first(id: &[u8]) -> Self {
         Self { id: id.into(), incarnation: 0 }
     }
 
-    /// A transaction of one source tablet that has no id but its number there. Its bytes are the tablet's name, NUL, and
-    /// the number: no gid holds a NUL, so none is ever taken for it, not even one that reads `tablet:number`, which is
-    /// how it is shown and asked for.
+    /// Returns the ID of a single-tablet transaction that has only an xid. Its bytes are the tablet's name, NUL, and the xid. No gid contains a NUL, so none can collide with it, not even one that reads `tablet:xid`, which is how this ID is displayed and looked up.
     #[must_use]
-    pub fn ordinary(tablet: &str, number: u32) -> Self {
-        Self::first(format!("{tablet}\0{number}").as_bytes())
+    pub fn ordinary(tablet: &str, xid: u32) -> Self {
+        Self::first(format!("{tablet}\0{xid}").as_bytes())
     }
 
-    /// The ids of a CDC service that are printed as this text.
+    /// Returns the IDs of a CDC service that are displayed as this text.
     pub fn named(name: &str) -> impl Iterator<Item = Self> {
         let later = name.rsplit_once('#').and_then(|(id, incarnation)| Some((id, incarnation.parse().ok()?)));
-        let readings = later.into_iter().chain([(name, 0)]).flat_map(|(id, incarnation)| {
+        let candidates = later.into_iter().chain([(name, 0)]).flat_map(|(id, incarnation)| {
             let bytes = (0..id.len()).step_by(2).map(|at| u8::from_str_radix(id.get(at..at + 2)?, 16).ok());
             let ids = bytes.collect::<Option<Vec<u8>>>().into_iter().chain([id.as_bytes().to_vec()]);
             ids.map(move |id| Self { id: id[..].into(), incarnation })
         });
-        readings.filter(move |reading| reading.to_string() == name)
+        candidates.filter(move |candidate| candidate.to_string() == name)
     }
 
-    /// The tablet and number of an ordinary transaction.
+    /// Returns the tablet and xid of an ordinary transaction.
     fn as_ordinary(&self) -> Option<(&str, u32)> {
-        let (tablet, number) = std::str::from_utf8(&self.id).ok()?.split_once('\0')?;
-        Some((tablet, number.parse().ok()?))
+        let (tablet, xid) = std::str::from_utf8(&self.id).ok()?.split_once('\0')?;
+        Some((tablet, xid.parse().ok()?))
     }
 }
 
 impl fmt::Display for SourceTransactionId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.as_ordinary(), std::str::from_utf8(&self.id)) {
-            (Some((tablet, number)), _) => write!(f, "{tablet}:{number}")?,
+            (Some((tablet, xid)), _) => write!(f, "{tablet}:{xid}")?,
             (None, Ok(text)) if text.chars().all(|c| !c.is_control()) => f.write_str(text)?,
             _ => {
                 for byte in self.id.iter() {
@@ -129,11 +122,7 @@ impl fmt::Debug for SourceTransactionId {
     }
 }
 
-/// One source tablet's part of a transaction. Replica tablets key provisional records by it, because which transaction
-/// a branch belongs to may be found out only later (a gid used again). `opened` is the position, in the
-/// branch's stream, of its first record; for PostgreSQL the end position of the message that ends it, index 1, also
-/// where its writes were staged in chunks. A position is never given twice in a stream, so a branch is one use of an id,
-/// for ever.
+/// One source tablet's part of a transaction. Replica tablets key provisional records by it, because the transaction that a branch belongs to may be determined only later (when a gid is reused). `opened` is the position of the branch's first record in its stream; for PostgreSQL it is the end position of the message that ends the branch, with index 1, even if its writes were staged in chunks. A position is never reused in a stream, so a branch always identifies exactly one use of an ID.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BranchId {
     /// The stream that carries it.
@@ -143,8 +132,7 @@ pub struct BranchId {
 }
 
 impl BranchId {
-    /// Stands for every undecided branch of a stream that opened before the one that waits: said where the keys of a
-    /// branch were stored before a crash and are not compared again (`release = "atomic"`).
+    /// Returns a wildcard for every undecided branch of a stream that opened before the waiting one. Used when a branch's keys were stored before a crash and are not compared again (`release = "atomic"`).
     #[must_use]
     pub const fn every_earlier(stream: SourceTabletId) -> Self {
         Self { stream, opened: OpId::ZERO }

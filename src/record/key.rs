@@ -6,28 +6,25 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use std::fmt;
 
-/// The encoded key columns of a row. Equal rows of equal tables have equal bytes, whichever stream carries them; a
-/// router hashes or compares these bytes and nothing else.
+/// The encoded key columns of a row. Equal rows of equal tables have equal bytes, whichever stream carries them; a router hashes or compares these bytes and nothing else.
 ///
-/// Layout: for each key column its text with every 0x00 written as 0x00 0xFF, then 0x00 0x01. So keys sort column by
-/// column and no key is a prefix of another. The key of a row that has none of its own begins with 0x00 0x02 (see
-/// [`Key::of_content`]).
+/// Layout: for each key column, its text with every 0x00 escaped as 0x00 0xFF, followed by 0x00 0x01. So keys sort column by column, and no key is a prefix of another. The synthetic key of a row in a table without a key starts with 0x00 0x02 (see [`Key::of_content`]).
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Key(pub Bytes);
 
 impl Key {
-    /// The key made of these column texts, in key order.
+    /// Builds a key from these column texts, in key order.
     #[must_use]
     pub fn from_columns<'a>(columns: impl IntoIterator<Item = &'a [u8]>) -> Self {
-        // Keys are short as a rule: then only what is kept of one is allocated.
+        // Keys are usually short, in which case only the final copy is allocated.
         let mut out = SmallVec::<[u8; 64]>::new();
         for column in columns {
             let mut rest = column;
             while let Some(zero) = memchr(0, rest) {
-                let (text, behind) = rest.split_at(zero + 1);
+                let (text, tail) = rest.split_at(zero + 1);
                 out.extend_from_slice(text);
                 out.push(0xFF);
-                rest = behind;
+                rest = tail;
             }
             out.extend_from_slice(rest);
             out.extend_from_slice(&[0, 1]);
@@ -35,12 +32,12 @@ impl Key {
         Self(Bytes::copy_from_slice(&out))
     }
 
-    /// The column texts that made this key, or `None` if the bytes are no key.
+    /// Returns the key's column texts, or `None` if the bytes are not a valid key.
     #[must_use]
     pub fn columns(&self) -> Option<Vec<Vec<u8>>> {
         let mut columns = Vec::new();
         let mut current = Vec::new();
-        let mut bytes = Self::unmarked(&self.0).iter();
+        let mut bytes = Self::strip_content_prefix(&self.0).iter();
         while let Some(&byte) = bytes.next() {
             if byte != 0 {
                 current.push(byte);

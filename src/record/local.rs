@@ -1,11 +1,11 @@
-//! Tables of one's own, and the transactions that write to them. [`crate::local`] has the protocol.
+//! Local tables, and the transactions that write to them. [`crate::local`] describes the protocol.
 
 use super::{BranchId, Column, Epoch, HybridTime, OpId, SourceTabletId, TableId, TableSchema};
 use byteview::ByteView;
 use serde::{Deserialize, Serialize};
 
 impl TableId {
-    /// Tables of one's own are numbered from here on, so their versions stand behind those of all replicated tables.
+    /// The first ID of local tables. Their versions therefore sort after those of all replicated tables.
     pub const FIRST_LOCAL: Self = Self(1 << 31);
 
     #[must_use]
@@ -15,20 +15,20 @@ impl TableId {
 }
 
 impl SourceTabletId {
-    /// What all local writes carry in the place of a stream. The log has no stream of this number.
+    /// The stream ID that all local writes use. The log has no stream with this ID.
     pub const LOCAL: Self = Self(u32::MAX);
 }
 
-/// Ids rise with their time, also from one owner of the log to the next.
+/// The ID of a local transaction. IDs increase with their time, even across owners of the log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug, Serialize, Deserialize)]
 pub struct LocalTransactionId {
     pub time: HybridTime,
-    /// The owner of the log that gave it. No other commits it.
+    /// The epoch of the log owner that assigned the ID. No other owner commits the transaction.
     pub node: Epoch,
 }
 
 impl LocalTransactionId {
-    /// What a tablet keeps its provisional records under.
+    /// Returns the branch under which tablets store the transaction's provisional records.
     #[must_use]
     pub const fn branch(self) -> BranchId {
         BranchId { stream: SourceTabletId::LOCAL, opened: OpId::new(self.node.0, self.time.to_u64()) }
@@ -37,7 +37,7 @@ impl LocalTransactionId {
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct LocalTable {
-    /// Never given twice, also to a later table of the same name.
+    /// Never reused, not even for a later table of the same name.
     pub id: TableId,
     /// `schema.table`.
     pub name: String,
@@ -51,18 +51,18 @@ pub struct LocalColumn {
     pub type_name: String,
     pub key: bool,
     pub not_null: bool,
-    /// An expression in SQL, for the console.
+    /// An SQL expression, evaluated by the console.
     pub default: Option<String>,
 }
 
 impl LocalTable {
-    /// The version that its rows carry. A next replica tells two tables of one name apart by it.
+    /// Returns the schema version of the table's rows. A downstream replica uses it to distinguish two tables of the same name.
     #[must_use]
     pub const fn version(&self) -> u32 {
         (self.id.0 - TableId::FIRST_LOCAL.0).saturating_add(1)
     }
 
-    /// As a source would describe it.
+    /// Returns the table's schema as a source would describe it.
     #[must_use]
     pub fn schema(&self) -> TableSchema {
         let column = |column: &LocalColumn| Column {
@@ -75,16 +75,16 @@ impl LocalTable {
     }
 }
 
-/// What the leader knows of all local transactions at one place of the log.
+/// The leader's summary of all local transactions at one log position.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct LocalHorizon {
-    /// Ids below this time may be given until the log says more. The next owner begins here.
+    /// IDs before this time may be assigned until the log raises the limit. The next owner starts here.
     pub ids_below: HybridTime,
-    /// The decision to abort every transaction below this one that has not committed.
+    /// The decision to abort every uncommitted transaction with a lower ID than this.
     pub ended_below: LocalTransactionId,
-    /// The oldest snapshot that is open, or may be taken.
+    /// The oldest snapshot that is open, or may still be taken.
     pub pinned: HybridTime,
-    /// Twice the longest transaction ago: outcomes and replaced versions below it may go.
+    /// Twice the maximum transaction duration ago. Outcomes and replaced versions before this time may be garbage-collected.
     pub aged: HybridTime,
     pub max_versions: u32,
 }
@@ -94,18 +94,18 @@ pub struct LocalWrite {
     pub table: TableId,
     /// A [`super::Key`] of bytes that sort as the columns' types do.
     pub key: ByteView,
-    /// See [`super::pack_row`]. That of a delete has the key's columns only: a next replica needs their texts.
+    /// See [`super::pack_row`]. For a delete it contains only the key columns, whose texts a downstream replica needs.
     pub row: ByteView,
-    pub deletes: bool,
+    pub is_delete: bool,
 }
 
 /// One provisional record of a local transaction at one tablet.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LocalBatch {
     pub transaction: LocalTransactionId,
-    /// How many records the tablet was sent before. So a repeat is harmless, and a loss is noticed.
+    /// How many records were sent to the tablet before this one, so that a repeat is harmless and a loss is detected.
     pub follows: u32,
-    /// All of them are durable once this one is answered.
+    /// Whether this is the last record. All records are durable once the tablet has responded to it.
     pub last: bool,
     pub writes: Vec<LocalWrite>,
 }

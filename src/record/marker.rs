@@ -1,12 +1,12 @@
-//! Markers: an application without two-phase commit says which local transactions belong together.
+//! Markers, with which an application without two-phase commit declares which single-server transactions belong together.
 
 use serde::{Deserialize, Serialize};
 
-/// What a local transaction says of itself.
+/// The marker that a single-server transaction carries.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub enum Marker {
-    /// It is part `number` of `of` of the marked transaction `id`.
+    /// The transaction is part `number` of `of` of the marked transaction `id`.
     Part { id: String, number: u32, of: u32 },
-    /// It is a part of something, and nobody knows of what. The text says what is wrong.
+    /// The transaction is a part of an unknown marked transaction. The text says what is wrong with the marker.
     Unreadable(String),
 }

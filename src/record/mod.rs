@@ -1,8 +1,6 @@
-//! The vocabulary of change streams: what a record is, where it stands, and when it was committed.
+//! The basic types of change streams: records, their positions, and their commit times.
 //!
-//! A **stream** carries the change records of one source tablet: in order within the stream, at least once, with no
-//! order across streams. An [`OpId`] is a position in one stream; a checkpoint is the last one taken, and reading
-//! resumes strictly after it. Nothing in this room does I/O, and everything in the crate may use it.
+//! A **stream** carries the change records of one source tablet: in order within the stream, at least once, and with no order across streams. An [`OpId`] is a position in one stream; a checkpoint is the last position consumed, and reading resumes strictly after it. Nothing in this module does I/O, and everything in the crate may use it.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -20,7 +18,7 @@ mod op_id;
 mod packed;
 mod provisional;
 mod row;
-mod seen;
+mod xid_snapshot;
 mod table_name;
 
 pub use batch::{ChunkOrigin, DroppedChunks, SourceBatch, StagedChunk};
@@ -37,5 +35,5 @@ pub use op_id::OpId;
 pub use packed::{PackedCells, PackedRow, PackedRows, pack_row};
 pub use provisional::{Adopt, BranchWrites, ChunkBatch, Conflict, DropChunks, FillRequest, ProvisionalBatch};
 pub use row::{Cell, Column, Row, TableSchema};
-pub use seen::Seen;
-pub use table_name::{means_table, split_table_name, table_name};
+pub use xid_snapshot::XidSnapshot;
+pub use table_name::{matches_table, split_table_name, table_name};

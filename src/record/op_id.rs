@@ -6,14 +6,12 @@ use std::str::FromStr;
 
 /// A position in one stream, ordered first by `term`, then by `index`.
 ///
-/// For PostgreSQL, `term` is the *end* position, in stream order, of the message that ends the transaction (commit or
-/// PREPARE), and `index` the record's number in that transaction: the LSN of a change is no position, because a
-/// transaction is sent when it commits.
+/// For PostgreSQL, `term` is the *end* position, in stream order, of the message that ends the transaction (commit or PREPARE), and `index` is the record's ordinal in that transaction. The LSN of a change cannot serve as a position, because a transaction is sent when it commits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct OpId {
     /// The leader's term; for PostgreSQL the end position of the ending message.
     pub term: u64,
-    /// The place within the term.
+    /// The index within the term.
     pub index: u64,
 }
 
@@ -23,13 +21,13 @@ impl OpId {
     /// After the last record of every stream.
     pub const MAX: Self = Self { term: u64::MAX, index: u64::MAX };
 
-    /// A position from its parts.
+    /// Creates a position from its term and index.
     #[must_use]
     pub const fn new(term: u64, index: u64) -> Self {
         Self { term, index }
     }
 
-    /// The last position of a term: everything of the PostgreSQL transaction that ends at `term` lies at or below it.
+    /// Returns the last position of a term. All records of the PostgreSQL transaction that ends at `term` are at or before it.
     #[must_use]
     pub const fn end_of_term(term: u64) -> Self {
         Self { term, index: u64::MAX }
@@ -48,19 +46,19 @@ impl fmt::Debug for OpId {
     }
 }
 
-/// A text that is no position.
+/// The error for a string that is not a valid position.
 #[derive(Debug, thiserror::Error)]
 #[error("not a position of the form `term.index`: {0:?}")]
-pub struct BadOpId(String);
+pub struct ParseOpIdError(String);
 
 impl FromStr for OpId {
-    type Err = BadOpId;
+    type Err = ParseOpIdError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let parse = || {
             let (term, index) = text.split_once('.')?;
             Some(Self { term: term.parse().ok()?, index: index.parse().ok()? })
         };
-        parse().ok_or_else(|| BadOpId(text.to_owned()))
+        parse().ok_or_else(|| ParseOpIdError(text.to_owned()))
     }
 }

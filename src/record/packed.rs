@@ -1,15 +1,15 @@
-//! Rows as they are stored, many in one buffer: a reader pays for the cells that it looks at, and allocates nothing for a row.
+//! Rows in their storage format, many in one buffer. A reader pays only for the cells that it reads, and allocates nothing per row.
 
 use super::{Cell, HybridTime, Row};
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// The variants of [`Cell`], as postcard writes them.
+/// The tags of the variants of [`Cell`], as postcard writes them.
 const NULL: u8 = 0;
 const TEXT: u8 = 1;
 
-/// As postcard writes a number. By hand, because a scan reads several for each row.
-fn put_number(mut number: usize, out: &mut Vec<u8>) {
+/// Writes a varint as postcard does. Varints are handled by hand, because a scan reads several per row.
+fn put_varint(mut number: usize, out: &mut Vec<u8>) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
         number >>= 7;
@@ -18,7 +18,7 @@ fn put_number(mut number: usize, out: &mut Vec<u8>) {
 }
 
 #[inline]
-fn take_number(bytes: &mut &[u8]) -> Option<usize> {
+fn take_varint(bytes: &mut &[u8]) -> Option<usize> {
     let mut number = 0;
     for shift in [0, 7, 14, 21, 28] {
         let byte = *bytes.split_off_first()?;
@@ -30,24 +30,24 @@ fn take_number(bytes: &mut &[u8]) -> Option<usize> {
     None
 }
 
-/// The bytes of a [`Row`] with these cells.
+/// Appends the encoding of a [`Row`] with these cells to `out`.
 pub fn pack_row<'a>(schema_version: u32, cells: impl ExactSizeIterator<Item = Option<&'a [u8]>>, out: &mut Vec<u8>) {
-    put_number(schema_version as usize, out);
-    put_number(cells.len(), out);
+    put_varint(schema_version as usize, out);
+    put_varint(cells.len(), out);
     for cell in cells {
         out.push(if cell.is_some() { TEXT } else { NULL });
         if let Some(text) = cell {
-            put_number(text.len(), out);
+            put_varint(text.len(), out);
             out.extend_from_slice(text);
         }
     }
 }
 
-/// The cells of a packed row, `None` for NULL. Bytes that are no row have none.
+/// An iterator over the cells of a packed row, with `None` for NULL. Yields nothing if the bytes are not a valid row.
 #[derive(Clone, Debug, Default)]
 pub struct PackedCells<'a> {
     pub schema_version: u32,
-    left: usize,
+    remaining: usize,
     rest: &'a [u8],
 }
 
@@ -55,8 +55,8 @@ impl<'a> PackedCells<'a> {
     #[inline]
     #[must_use]
     pub fn of(mut rest: &'a [u8]) -> Self {
-        let head = take_number(&mut rest).zip(take_number(&mut rest));
-        head.map(|(version, left)| Self { schema_version: version as u32, left, rest }).unwrap_or_default()
+        let head = take_varint(&mut rest).zip(take_varint(&mut rest));
+        head.map(|(version, left)| Self { schema_version: version as u32, remaining: left, rest }).unwrap_or_default()
     }
 
     #[must_use]
@@ -71,11 +71,11 @@ impl<'a> Iterator for PackedCells<'a> {
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
-        self.left = self.left.checked_sub(1)?;
+        self.remaining = self.remaining.checked_sub(1)?;
         if *self.rest.split_off_first()? != TEXT {
             return Some(None);
         }
-        let length = take_number(&mut self.rest)?;
+        let length = take_varint(&mut self.rest)?;
         self.rest.split_off(..length).map(Some)
     }
 }
@@ -119,9 +119,9 @@ impl<'a> PackedRow<'a> {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PackedRows {
     bytes: Vec<u8>,
-    /// Where each key and each row ends.
+    /// For each row: the end offset of its key, the end offset of the row, and its commit time.
     ends: Vec<(usize, usize, HybridTime)>,
-    /// There may be more behind the last key.
+    /// Whether there may be more rows after the last key.
     pub more: bool,
 }
 
@@ -131,10 +131,10 @@ impl PackedRows {
         Self { bytes: Vec::with_capacity(bytes), ends: Vec::with_capacity(rows), more: false }
     }
 
-    /// Of rows in key order those above a key, until they have `max_bytes`.
+    /// Returns the rows with keys greater than `after`, until they reach `max_bytes`. `rows` must be in key order.
     #[must_use]
     pub fn following(rows: Arc<Self>, after: &[u8], max_bytes: usize) -> Self {
-        let before_last = rows.len().checked_sub(2).map_or(0, |place| rows.ends[place].1);
+        let before_last = rows.len().checked_sub(2).map_or(0, |index| rows.ends[index].1);
         if before_last < max_bytes && rows.get(0).is_none_or(|first| first.key > after) {
             return Arc::unwrap_or_clone(rows);
         }
@@ -154,7 +154,7 @@ impl PackedRows {
         self.ends.shrink_to_fit();
     }
 
-    /// Bytes that they take.
+    /// Returns the bytes of memory that the rows use.
     #[must_use]
     pub fn memory(&self) -> usize {
         self.bytes.len() + size_of_val(&self.ends[..])
@@ -178,7 +178,7 @@ impl PackedRows {
         self.ends.is_empty()
     }
 
-    /// Of all keys and rows.
+    /// Returns the total size of all keys and rows.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes.len()
@@ -186,13 +186,13 @@ impl PackedRows {
 
     #[inline]
     #[must_use]
-    pub fn get(&self, place: usize) -> Option<PackedRow<'_>> {
-        let &(key_end, end, time) = self.ends.get(place)?;
-        let start = place.checked_sub(1).map_or(0, |before| self.ends[before].1);
+    pub fn get(&self, index: usize) -> Option<PackedRow<'_>> {
+        let &(key_end, end, time) = self.ends.get(index)?;
+        let start = index.checked_sub(1).map_or(0, |before| self.ends[before].1);
         Some(PackedRow { key: &self.bytes[start..key_end], row: &self.bytes[key_end..end], time })
     }
 
-    /// Of rows in key order.
+    /// Finds a row by key. The rows must be in key order.
     #[must_use]
     pub fn find(&self, key: &[u8]) -> Option<PackedRow<'_>> {
         let (mut low, mut high) = (0, self.len());
@@ -210,7 +210,7 @@ impl PackedRows {
 
     #[inline]
     pub fn iter(&self) -> impl Iterator<Item = PackedRow<'_>> {
-        (0..self.len()).filter_map(|place| self.get(place))
+        (0..self.len()).filter_map(|index| self.get(index))
     }
 }
 

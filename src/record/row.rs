@@ -1,22 +1,20 @@
-//! Rows and the shapes of tables.
+//! Rows and table schemas.
 
 use super::TableId;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// One column's value in a row. Values travel as PostgreSQL's text form, whatever the source, so that what arrives is
-/// what is kept; only the surfaces that print JSON look at the type.
+/// One column's value in a row. Values are transferred in PostgreSQL's text form, whatever the source, so that they are stored exactly as they arrive; only the interfaces that print JSON consider the type.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Cell {
     Null,
     /// The value's text form.
     Text(Bytes),
-    /// The source did not send it because it did not change (TOAST). Filled when the transaction is applied, from the
-    /// newest earlier write of the old key in the same stream.
+    /// The source did not send the value because it did not change (TOAST). It is filled in when the transaction is applied, from the newest earlier write of the old key in the same stream.
     Unchanged,
 }
 
-/// A row: one cell a column, in the order of the schema version it was written under.
+/// A row: one cell per column, in the order of the schema version that it was written under.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Row {
     /// Which version of the table's schema the cells follow.
@@ -34,14 +32,14 @@ pub struct Column {
     pub key: bool,
 }
 
-/// The shape of a table at one version. The log numbers tables and versions; equal shapes get equal versions.
+/// One version of a table's schema. The log assigns table IDs and versions; equal schemas get equal versions.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TableSchema {
-    /// The log's number of the table.
+    /// The table's ID in the log.
     pub table: TableId,
     /// `schema.table`, unquoted.
     pub name: String,
-    /// Counts up with every change of the columns.
+    /// Incremented for every new set of columns.
     pub version: u32,
     /// The columns in order.
     pub columns: Vec<Column>,

@@ -1,9 +1,8 @@
-//! Names of tables: `schema.table`, both as their server stores them. Only a schema whose own name holds a dot, or begins with a
-//! quote, stands in quotes, as SQL writes it: `"my.app".orders`.
+//! Table names: `schema.table`, with both parts as their server stores them. A schema is quoted as in SQL only if its name contains a dot or starts with a quote: `"my.app".orders`.
 
 use std::borrow::Cow;
 
-/// The name of a table in a schema; a `*` may stand for either.
+/// Returns the qualified name of a table in a schema. Either part may be `*`.
 #[must_use]
 pub fn table_name(schema: &str, table: &str) -> String {
     if schema.contains('.') || schema.starts_with('"') {
@@ -13,12 +12,12 @@ pub fn table_name(schema: &str, table: &str) -> String {
     }
 }
 
-/// Its two parts; `None` where there is but one.
+/// Splits a name into schema and table; `None` if it is not qualified.
 #[must_use]
 pub fn split_table_name(name: &str) -> Option<(Cow<'_, str>, &str)> {
     if let Some(quoted) = name.strip_prefix('"') {
-        // A quote of its own is doubled, so the first single one ends it.
-        let mut quotes = quoted.char_indices().filter(|(_, character)| *character == '"').map(|(place, _)| place);
+        // A quote within the name is doubled, so the first single quote character ends it.
+        let mut quotes = quoted.char_indices().filter(|(_, character)| *character == '"').map(|(index, _)| index);
         while let Some(end) = quotes.next() {
             let rest = &quoted[end + 1..];
             if rest.starts_with('"') {
@@ -33,13 +32,13 @@ pub fn split_table_name(name: &str) -> Option<(Cow<'_, str>, &str)> {
     name.split_once('.').map(|(schema, table)| (Cow::Borrowed(schema), table))
 }
 
-/// Whether this means that table: as it is called, or with its schema unquoted.
+/// Whether `requested` refers to the table `name`: either exactly, or with its schema unquoted.
 #[must_use]
-pub fn means_table(asked: &str, name: &str) -> bool {
+pub fn matches_table(requested: &str, name: &str) -> bool {
     let is_split = |(schema, table): (Cow<'_, str>, &str)| {
-        asked.strip_prefix(&*schema).and_then(|rest| rest.strip_prefix('.')).is_some_and(|rest| rest == table)
+        requested.strip_prefix(&*schema).and_then(|rest| rest.strip_prefix('.')).is_some_and(|rest| rest == table)
     };
-    asked == name || name.starts_with('"') && split_table_name(name).is_some_and(is_split)
+    requested == name || name.starts_with('"') && split_table_name(name).is_some_and(is_split)
 }
 
 #[cfg(test)]
@@ -47,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_made_of_its_parts_and_taken_apart_again() {
+    fn names_round_trip_through_their_parts() {
         let names = [
             ("public", "t", "public.t"),
             ("public", "a.b", "public.a.b"),
@@ -59,9 +58,9 @@ mod tests {
         for (schema, table, name) in names {
             assert_eq!(table_name(schema, table), name);
             assert_eq!(split_table_name(name), Some((schema.into(), table)), "{name}");
-            assert!(means_table(name, name) && means_table(&format!("{schema}.{table}"), name), "{name}");
+            assert!(matches_table(name, name) && matches_table(&format!("{schema}.{table}"), name), "{name}");
         }
-        assert!(!means_table("my.app.u", "\"my.app\".t") && !means_table("public.t", "public.u"));
+        assert!(!matches_table("my.app.u", "\"my.app\".t") && !matches_table("public.t", "public.u"));
         assert_eq!(split_table_name("t"), None);
         assert_eq!(split_table_name("\"odd.t"), Some(("\"odd".into(), "t")), "from before schemas were quoted");
     }

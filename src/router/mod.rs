@@ -1,4 +1,4 @@
-//! Which replica tablet holds a key: the versioned map, and nothing else. Pure.
+//! Maps keys to replica tablets, using only the versioned map. No I/O.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -13,37 +13,36 @@ pub struct Router {
 }
 
 impl Router {
-    /// A router of this map.
+    /// Creates a router for this map.
     #[must_use]
     pub fn new(map: TabletMap) -> Self {
         let by_range = map.tablets.iter().any(|tablet| tablet.from_key.is_some());
         Self { map, by_range }
     }
 
-    /// The tablet that holds a key of a table; `None` only under an empty map.
+    /// Returns the tablet that stores a key of a table; `None` only for an empty map.
     ///
-    /// Rows without a key live where their content does ([`Key::shared`]).
+    /// Rows without a key are routed by their content ([`Key::routing_part`]).
     ///
-    /// By hash: tablet `i` of `n` holds the `i`th of `n` equal parts of the 64-bit hash space. By range: the last tablet
-    /// whose first key is at or below the key.
+    /// By hash: tablet `i` of `n` stores the `i`th of `n` equal ranges of the 64-bit hash space. By range: the last tablet whose first key is less than or equal to the key.
     #[must_use]
     pub fn route(&self, table: TableId, key: &Key) -> Option<ReplicaTabletId> {
-        self.place(table, &key.0).map(|place| self.map.tablets[place].id)
+        self.tablet_index(table, &key.0).map(|index| self.map.tablets[index].id)
     }
 
-    /// As [`Self::route`]: where that tablet stands in the map.
+    /// Like [`Self::route`], but returns the tablet's index in the map.
     #[must_use]
-    pub fn place(&self, table: TableId, key: &[u8]) -> Option<usize> {
+    pub fn tablet_index(&self, table: TableId, key: &[u8]) -> Option<usize> {
         let tablets = &self.map.tablets;
-        let place = if self.by_range {
-            tablets.iter().rposition(|t| t.from_key.as_deref().unwrap_or_default() <= Key::shared(key)).unwrap_or(0)
+        let index = if self.by_range {
+            tablets.iter().rposition(|t| t.from_key.as_deref().unwrap_or_default() <= Key::routing_part(key)).unwrap_or(0)
         } else {
             ((u128::from(hash(table, key)) * tablets.len() as u128) >> 64) as usize
         };
-        (place < tablets.len()).then_some(place)
+        (index < tablets.len()).then_some(index)
     }
 
-    /// Every tablet, for writes that go to all (TRUNCATE).
+    /// Returns every tablet, for writes that go to all of them (TRUNCATE).
     pub fn all(&self) -> impl Iterator<Item = ReplicaTabletId> + '_ {
         self.map.tablets.iter().map(|tablet| tablet.id)
     }
@@ -54,11 +53,10 @@ impl Router {
     }
 }
 
-/// FNV-1a over the table's number and the key, finished by a mix of its bits. It decides where rows live, so it is part
-/// of the persisted format and must never change.
+/// FNV-1a over the table's ID and the key, followed by a bit-mixing step. It determines where rows are stored, so it is part of the persisted format and must never change.
 fn hash(table: TableId, key: &[u8]) -> u64 {
     let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
-    for &byte in table.0.to_le_bytes().iter().chain(Key::shared(key)) {
+    for &byte in table.0.to_le_bytes().iter().chain(Key::routing_part(key)) {
         hash ^= u64::from(byte);
         hash = hash.wrapping_mul(0x0000_0100_0000_01b3);
     }

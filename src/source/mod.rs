@@ -1,19 +1,17 @@
-//! Sources: where streams come from.
+//! Sources of change streams.
 //!
-//! A [`Source`] opens streams and answers questions about the servers behind them. A [`Stream`] yields what its source
-//! tablet sent, in order; it keeps its connection alive by itself while nobody calls it (an applier that stalls must
-//! not look like a dead client), for which `open` hands back a future that the applier spawns.
+//! A [`Source`] opens streams and answers queries about its server. A [`Stream`] yields what its source tablet sent, in order. It keeps its connection alive even while it is not polled, because a stalled applier must not look like a dead client. For this, `open` returns a future that the applier spawns.
 
 pub mod cdc;
 pub mod postgres;
 pub mod tables;
 pub mod wal;
 
-use crate::coordinator::{Notice, PublishedTable, Spoken, Terms};
+use crate::coordinator::{Notice, PublishedTable, RelationInfo, StreamTerms};
 use crate::flow::Retention;
 use crate::problem::{Kind, Problem};
 use crate::record::{
-    Column, DroppedChunks, HybridTime, Key, OpId, Row, Seen, SourceBatch, SourceTabletId, SourceTransactionId,
+    Column, DroppedChunks, HybridTime, Key, OpId, Row, XidSnapshot, SourceBatch, SourceTabletId, SourceTransactionId,
     StagedChunk, TableSchema,
 };
 use async_trait::async_trait;
@@ -22,65 +20,62 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 
-/// Where a stream is to be resumed.
+/// Where and how to resume a stream.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Resume {
-    /// The log's number of the stream, which the ids of its branches carry.
+    /// The stream's ID in the transaction log, which is part of its branch IDs.
     pub stream: SourceTabletId,
-    /// [`NewSlot::identity`] as it was when the slot was created; empty when it is not known. Another server behind the
-    /// same address is refused; of a CDC service it has the reader's name and the history's.
+    /// [`NewSlot::identity`] as of the slot's creation, or empty if unknown. A different server at the same address is rejected. For a CDC service, it consists of the names of the reader and the history.
     pub identity: String,
-    /// Strictly after this position.
+    /// The stream resumes strictly after this position.
     pub after: OpId,
-    /// Branches that are open there: the source must be able to name them again when they end.
+    /// The branches that are open at that position. The source must be able to identify them when they end.
     pub open_branches: Vec<OpenBranch>,
-    /// The highest position that a replica tablet holds; above `after` where a report was cut off.
+    /// The highest position that a replica tablet has stored. Greater than `after` if a report was interrupted.
     pub stored: OpId,
-    /// The highest position of its server that the log relies on. A server that takes over must have come as far.
+    /// The highest position of this server that the transaction log relies on. A server that takes over must have reached it.
     pub relied_on: OpId,
-    /// The last commit at or below `after`, where the log has recorded one.
+    /// The last commit at or before `after`, if the transaction log has recorded one.
     pub last_commit: Option<crate::record::LastCommit>,
-    /// The streams that records may name.
+    /// The streams that records may refer to.
     pub streams: Vec<String>,
-    pub terms: Terms,
+    pub terms: StreamTerms,
 }
 
 /// A branch that was reported and has not ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OpenBranch {
-    /// The transaction as the stream named it.
+    /// The transaction's ID in the stream.
     pub transaction: SourceTransactionId,
-    /// What the source ends it by, where that is not the transaction's id: see [`crate::record::Record::Applying`].
+    /// The name under which the source ends the branch, if that is not the transaction's ID. See [`crate::record::Record::Applying`].
     pub label: Option<String>,
     pub opened: OpId,
-    /// How many of its Write records were taken so far.
+    /// How many of its Write records have been processed.
     pub records: u64,
-    /// Whether its Applying record was taken.
+    /// Whether its Applying record has been processed.
     pub applying: bool,
 }
 
-/// What a stream hands over.
+/// An item that a stream yields.
 #[derive(Clone, PartialEq, Debug)]
 pub enum StreamEvent {
     /// A run of records with positions.
     Batch(SourceBatch),
     /// A chunk of a transaction that has not ended.
     Chunk(StagedChunk),
-    /// Chunks handed over before that go nowhere.
+    /// Chunks that were yielded earlier and must be discarded.
     Dropped(DroppedChunks),
-    /// What the log must know before the next batch.
+    /// Information that must be in the transaction log before the next batch.
     Notice(Notice),
 }
 
-/// Why a stream cannot go on.
+/// Why a stream cannot continue.
 #[derive(Debug, Clone, thiserror::Error, PartialEq, Eq)]
 pub enum SourceError {
-    /// It may work again after a while: a server that is down, a slot in use, a password that is being changed. The text
-    /// says what, where and how to mend it.
+    /// A transient error: the server is down, the slot is in use, or a password is being changed. The problem says what failed, where, and how to fix it.
     #[error("{0}")]
     Retry(Problem),
-    /// It will not work until somebody mends it: damage, a checkpoint that is gone, a missing publication. The stream
-    /// stops by name; the text says what, where and how to mend it.
+    /// An error that an operator must fix: corrupt data, a lost checkpoint, a missing publication. The stream stops, and the problem says what failed, where, and how to fix it.
     #[error("{0}")]
     Stop(Problem),
 }
@@ -95,81 +90,76 @@ impl SourceError {
     }
 }
 
-/// The catalog of tables, which the log keeps. A stream asks it before it yields the first write under a new shape.
+/// The table catalog in the transaction log. A stream consults it before it yields the first write under a new schema.
 #[async_trait]
 pub trait Catalog: Send + Sync {
-    /// The number and version of a table with these columns, given by the log if it does not have them yet. `spoken` is
-    /// what the stream says of the table, where it is about to send changes of it; `None` for whoever only copies it.
-    async fn table(&self, name: &str, columns: Vec<Column>, spoken: Option<Spoken>)
+    /// Returns the ID and version of a table with these columns, which the transaction log assigns if they are new. `relation_info` is the stream's description of the table if it is about to send changes, and `None` for a copy.
+    async fn table(&self, name: &str, columns: Vec<Column>, relation_info: Option<RelationInfo>)
     -> Result<TableSchema, SourceError>;
 
-    /// Changes of a table cannot be told, for this cause, and belong to a transaction that ends at this position, or is only
-    /// prepared. They may be left out where a copy has them that somebody asked for, or that is asked for now; then nobody sees the
-    /// table before it.
+    /// Requests permission to omit unreplicable changes of a table. Their transaction ends at `end`, or is only prepared (`None`). They may be omitted if a copy that includes them has been requested, or is requested by this call (`requests_copy`). The table is then hidden until that copy completes.
     async fn leave_out(
         &self,
         _table: &str,
         _end: Option<OpId>,
-        (cause, _asks): (&Problem, bool),
+        (cause, _requests_copy): (&Problem, bool),
     ) -> Result<(), SourceError> {
         Err(SourceError::Stop(cause.clone()))
     }
 }
 
-/// A future that the applier spawns for a stream's connection; it ends when the stream is dropped.
-pub type Keeper = Pin<Box<dyn Future<Output = ()> + Send>>;
+/// The future that drives a stream's connection. The applier spawns it, and it ends when the stream is dropped.
+pub type ConnectionTask = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 #[async_trait]
 pub trait Stream: Send {
-    /// What comes next. Waits for it; cancel-safe.
+    /// Waits for the next event. Cancel-safe.
     async fn next(&mut self) -> Result<StreamEvent, SourceError>;
 
-    /// Everything at or below this position is durable at the replica and in the log: the source may forget it.
+    /// Reports that everything up to this position is durable on the replica and in the transaction log, so the source may discard it.
     fn acknowledge(&mut self, upto: OpId);
 
-    /// What was really told to the source so far; at or below the last `acknowledge`.
+    /// Returns the position that has actually been acknowledged to the source. Never greater than the last `acknowledge`.
     fn acknowledged(&self) -> OpId;
 
-    /// [`NewSlot::identity`] of the server that answers, where it may differ from [`Resume::identity`] although the stream
-    /// goes on: a standby took its server's place.
+    /// Returns the [`NewSlot::identity`] of the connected server. It may differ from [`Resume::identity`] even though the stream continues, because a standby took over.
     fn identity(&self) -> Option<&str> {
         None
     }
 
-    /// Where the stream begins, if that is behind [`Resume::after`] although nothing lies between: its server was upgraded, and counts
-    /// from elsewhere on. The log must know it before anything is taken.
+    /// Returns where the stream starts, if that is after [`Resume::after`] with nothing in between: the server was upgraded and its positions jumped. The transaction log must record this before any record is processed.
     fn start(&self) -> Option<OpId> {
         None
     }
 
-    /// Where the server's WAL ended when the stream was opened.
+    /// Returns where the server's WAL ended when the stream was opened.
     fn backlog_end(&self) -> OpId {
         OpId::ZERO
     }
 }
 
-/// A table of a publication, and about how large it is.
+/// A published table and its estimated size.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SnapshotTable {
-    /// How its server describes it.
+    /// The server's description of the table.
     pub published: PublishedTable,
-    /// About how many rows it has, where known.
+    /// The estimated row count, if known.
     pub estimate: Option<u64>,
 }
 
-/// What a server held at one position of its stream. It lasts as long as this value.
+/// A server's data as of one position of its stream. The snapshot exists until this value is dropped.
 #[async_trait]
 pub trait SourceSnapshot: Send + Sync {
-    /// Transactions whose commit lies at or below this position are in it, all others are not.
+    /// The snapshot contains exactly the transactions that committed at or before this position.
     fn position(&self) -> OpId;
 
-    /// The same, by the numbers that the server gives its transactions, and the stream hands on with them.
-    fn seen(&self) -> &Seen;
+    /// The same set of transactions, by the XIDs that the server assigns and the stream passes on.
+    fn visible_xids(&self) -> &XidSnapshot;
 
-    /// The publication's tables, as the snapshot has them.
+    /// The publication's tables as of the snapshot.
     fn tables(&self) -> &[SnapshotTable];
 
-    /// Begins to read a table, over a connection of its own.
+    /// Starts reading a table over a dedicated connection.
     async fn read(&self, table: &str, catalog: Arc<dyn Catalog>) -> Result<Box<dyn CopyReader>, SourceError>;
 }
 
@@ -183,198 +173,188 @@ pub trait CopyReader: Send {
         &[]
     }
 
-    /// About how many rows it has, where known.
+    /// The estimated row count, if known.
     fn estimate(&self) -> Option<u64>;
 
-    /// The next rows, and about how many bytes they took on the way; `None` after the last.
+    /// Returns the next rows and their approximate size on the wire, or `None` after the last row.
     async fn next(&mut self) -> Result<Option<(Vec<(Key, Row)>, usize)>, SourceError>;
 }
 
-/// A slot that was created, and what it takes to copy what came before it.
+/// A newly created slot, with the snapshot for copying the data that precedes it.
 pub struct NewSlot {
-    /// The stream carries every transaction that commits above this position; all others are in the copy.
+    /// The stream carries every transaction that commits after this position. All others are in the copy.
     pub start: OpId,
-    /// What tells this server from another that took its place, or (`cdc`) this replica from the server's other readers.
+    /// Distinguishes this server from a replacement, or (`cdc`) this replica from the server's other readers.
     pub identity: String,
-    /// What the server held there; `None` where the stream carries everything.
+    /// The server's data as of `start`. `None` if the stream carries everything.
     pub snapshot: Option<Box<dyn SourceSnapshot>>,
-    /// While this lives, no other process makes the slot anew: until it is read, it looks like one whose copy was cut off. A
-    /// process that was taken over may have been asked to make it, too, and not know that yet.
-    pub making: SlotCreationGuard,
+    /// Prevents other processes from recreating the slot, which looks like the leftover of an interrupted copy until it is read. A deposed process may also have been asked to create it, and not yet know of the takeover.
+    pub creation_guard: SlotCreationGuard,
 }
 
-/// See [`NewSlot::making`]; `None` where a slot cannot be taken for such a one.
+/// See [`NewSlot::creation_guard`]. `None` if the slot cannot be mistaken for a leftover.
 pub type SlotCreationGuard = Option<Box<dyn Any + Send>>;
 
-/// A session at a stream's slot, as its server names it.
+/// A session that uses a stream's slot, as its server identifies it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct SlotHolder(pub String);
+pub struct SlotSession(pub String);
 
-/// What is prepared on a server.
+/// A prepared transaction on a server.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Prepared {
     pub gid: String,
-    /// The transaction that it names, as the stream would.
+    /// The transaction ID that the stream would derive from the gid.
     pub transaction: SourceTransactionId,
     /// When it was prepared.
     pub since: HybridTime,
 }
 
-/// What a source's server is asked beside its stream.
+/// Queries to a source server, outside of its stream.
 #[async_trait]
 pub trait Probe: Send + Sync {
-    /// Its WAL, if it is a PostgreSQL server.
+    /// Returns the server's WAL, if it is a PostgreSQL server.
     fn wal(&self) -> Option<&dyn wal::Wal> {
         None
     }
 
-    /// Whether the server answers this process.
+    /// Checks that the server responds to this process.
     async fn ping(&self) -> Result<(), SourceError> {
         self.flushed().await.map(drop)
     }
 
-    /// A position that the server has flushed by now, for discovery rounds and fences. `None` for sources with a common
-    /// clock, which need neither.
+    /// Returns a position that the server has flushed, for discovery rounds and fences. Returns `None` for sources with a common clock, which need neither.
     async fn flushed(&self) -> Result<Option<OpId>, SourceError> {
         Ok(None)
     }
 
-    /// What is prepared on the server right now, in this stream's database; nothing ever with a common clock.
+    /// Returns the transactions that are currently prepared in this stream's database. Always empty with a common clock.
     async fn prepared(&self) -> Result<Vec<Prepared>, SourceError> {
         Ok(Vec::new())
     }
 
-    /// Which of these transactions the source no longer knows as running, and a position of this stream that was
-    /// reached when it said so: once the stream has passed it, their Commit record can no longer come (rule "aborts are facts").
+    /// Returns which of these transactions are no longer running at the source, and the stream's position at that time. Once the stream has passed that position, their Commit records can no longer arrive (rule "aborts are facts").
     async fn not_running(
         &self,
         transactions: Vec<SourceTransactionId>,
     ) -> Result<(Vec<SourceTransactionId>, OpId), SourceError>;
 
-    /// What the server keeps back for this stream; `None` where there is nothing to say.
+    /// Returns what the server retains for this stream, or `None` if there is nothing to report.
     async fn retention(&self) -> Result<Option<Retention>, SourceError> {
         Ok(None)
     }
 
-    /// Why an open stream brings nothing, if its server has not answered for a while.
-    fn silence(&self) -> Option<Problem> {
+    /// Returns why an open stream delivers nothing, if its server has not responded for a while.
+    fn stall_reason(&self) -> Option<Problem> {
         None
     }
 
-    /// For how long the server has had flushed changes that the stream has not read.
+    /// Returns how long the server has had flushed changes that the stream has not read.
     fn lag(&self) -> std::time::Duration {
         std::time::Duration::ZERO
     }
 
-    /// Its tables, if it is a PostgreSQL server.
+    /// Returns the server's tables, if it is a PostgreSQL server.
     fn tables(&self) -> Option<&dyn tables::SourceTables> {
         None
     }
 
-    /// Whether its tables can be copied again now.
+    /// Checks that the server's tables can be recopied now.
     async fn check_copies(&self) -> Result<(), SourceError> {
         Ok(())
     }
 
-    /// What somebody should look at, although the stream goes on.
-    fn remark(&self) -> Option<String> {
+    /// Returns a warning for operators that does not stop the stream.
+    fn warning(&self) -> Option<String> {
         None
     }
 
-    /// The tables that the server publishes, by name; `None` for sources whose rows cannot be read but as a stream.
-    async fn published(&self) -> Result<Option<Vec<String>>, SourceError> {
+    /// Returns the names of the published tables, or `None` for sources whose rows can only be read as a stream.
+    async fn published_tables(&self) -> Result<Option<Vec<String>>, SourceError> {
         Ok(None)
     }
 
-    /// A table's rows, in one statement that sees one moment of the server; with keys, only the rows that have them.
-    /// `None` where the server does not publish it.
+    /// Reads a table's rows in one statement, and thus from one snapshot. With `keys`, reads only those rows. Returns `None` if the server does not publish the table.
     async fn rows(&self, _table: &str, _keys: Option<&[Key]>) -> Result<Option<Box<dyn CopyReader>>, SourceError> {
         Ok(None)
     }
 
-    /// The number of the oldest transaction that is open on the server, prepared ones among them, and the number that
-    /// the next one gets: once the oldest is at or above a number that was once the next, everything open then has ended.
+    /// Returns the XID of the oldest open transaction, including prepared ones, and the next XID. Once the oldest XID reaches an earlier call's next XID, every transaction that was open at that call has ended.
     async fn open_transactions(&self) -> Result<(u64, u64), SourceError> {
         Ok((0, 0))
     }
 
-    /// Makes a stream move that stays short of `wanted` although the server has flushed it (an empty transactional
-    /// message, for PostgreSQL).
+    /// Advances a stream that does not reach a requested position even though the server has flushed it. For PostgreSQL, writes an empty transactional message.
     async fn nudge(&self) -> Result<(), SourceError> {
         Ok(())
     }
 }
 
-/// Where a stream comes from: one for each server or tablet of the configuration's source.
+/// The source of one stream. There is one for each configured source server or tablet.
 #[async_trait]
 pub trait Source: Probe {
     /// The source tablet's name in the configuration.
     fn name(&self) -> &str;
 
-    /// The stream's slot, if one is there, in words: one that the log never asked for is another's.
-    async fn found_slot(&self) -> Result<Option<String>, SourceError> {
+    /// Returns a description of the stream's slot, if it exists. A slot that the transaction log never requested belongs to someone else.
+    async fn describe_slot(&self) -> Result<Option<String>, SourceError> {
         Ok(None)
     }
 
-    /// untorn's sessions that keep others from the stream's slot. [`Source::create_slot`] drops no slot that is made after this call.
-    async fn slot_holders(&self) -> Result<Vec<SlotHolder>, SourceError> {
+    /// Returns untorn's sessions that lock others out of the stream's slot. [`Source::create_slot`] never drops a slot that was created after this call.
+    async fn slot_sessions(&self) -> Result<Vec<SlotSession>, SourceError> {
         Ok(Vec::new())
     }
 
-    /// Ends these sessions, as far as they are still there.
-    async fn evict(&self, _holders: &[SlotHolder]) -> Result<(), SourceError> {
+    /// Terminates these sessions, if they still exist.
+    async fn terminate_sessions(&self, _sessions: &[SlotSession]) -> Result<(), SourceError> {
         Ok(())
     }
 
-    /// Makes sure that the stream can be read from its start, and takes the snapshot for the initial copy. Drops and
-    /// creates again a slot of which the log does not know that it stands: its creation was cut off.
+    /// Ensures that the stream can be read from its start, and takes the snapshot for the initial copy. An existing slot that the transaction log has not recorded is dropped and recreated, because its creation was interrupted.
     async fn create_slot(&self) -> Result<NewSlot, SourceError>;
 
-    /// With a common clock, in place of a slot: has the source keep its log for a reader, whose name `identity` has. `None` where
-    /// it does not know the call.
+    /// With a common clock, the equivalent of creating a slot: asks the source to retain its log for the reader named in `identity`. Returns `None` if the source does not implement the call.
     async fn subscribe(&self, _identity: &str) -> Result<Option<Notice>, SourceError> {
         Ok(None)
     }
 
-    /// With a common clock: what the tablet held at this time.
+    /// With a common clock: returns the tablet's data as of this time.
     async fn snapshot_at(&self, _time: HybridTime) -> Result<Box<dyn SourceSnapshot>, SourceError> {
         self.snapshot().await
     }
 
-    /// The source of a stream that this one's service named, and no configuration.
-    fn adopted(&self, _name: &str) -> Option<Arc<dyn Source>> {
+    /// Returns the source of a stream that is not configured, but was announced by this source's service.
+    fn adopted_source(&self, _name: &str) -> Option<Arc<dyn Source>> {
         None
     }
 
-    /// A snapshot of now. Its position lies above the end of everything that was prepared when it was asked for.
+    /// Takes a snapshot now. Its position is after the end of every transaction that was prepared at the time of the call.
     async fn snapshot(&self) -> Result<Box<dyn SourceSnapshot>, SourceError> {
         Err(SourceError::Stop(format!("{} has nothing to copy: its stream carries everything", self.name()).into()))
     }
 
-    /// The publication's tables as they are now, and a position that the server has flushed since; `None` for sources
-    /// whose streams carry everything from the first record on.
+    /// Returns the publication's current tables, and a position that the server flushed after they were read. Returns `None` for sources whose streams carry everything from the first record.
     async fn publication(&self) -> Result<Option<(Vec<PublishedTable>, OpId)>, SourceError> {
         Ok(None)
     }
 
-    /// Opens the stream. The second part is spawned by the caller.
-    async fn open(&self, resume: Resume, catalog: Arc<dyn Catalog>) -> Result<(Box<dyn Stream>, Keeper), SourceError>;
+    /// Opens the stream. The caller must spawn the returned task.
+    async fn open(&self, resume: Resume, catalog: Arc<dyn Catalog>) -> Result<(Box<dyn Stream>, ConnectionTask), SourceError>;
 
-    /// Whom the log follows, by what [`NewSlot::identity`] or [`Stream::identity`] said: nobody else's answers count from here on.
-    /// After a failover the server before may answer, and what that one does not know of is not over.
-    fn follows(&self, _identity: &str) {}
+    /// Sets the server that the transaction log follows, as given by [`NewSlot::identity`] or [`Stream::identity`]. Responses from any other server are rejected from then on: after a failover the old primary may still respond, and a transaction that is unknown to it may still be open.
+    fn set_expected_identity(&self, _identity: &str) {}
 
-    /// What the log is to keep of the server by now, as in [`Stream::identity`]; `None` where that is no news.
-    fn known(&self) -> Option<String> {
+    /// Returns an updated identity for the transaction log to store, as in [`Stream::identity`], or `None` if there is no update.
+    fn identity_update(&self) -> Option<String> {
         None
     }
 
-    /// A person looked at what is told of the stopped stream, and says that it is mended.
-    fn is_mended(&self) {}
+    /// Called when an operator retries the stopped stream, thereby confirming that the reported problem is fixed.
+    fn on_operator_retry(&self) {}
 
-    /// The slot that [`Source::create_slot`] made is about to be written into the log: it must not be abandoned any more.
-    fn slot_stands(&self) {}
+    /// Called just before the slot from [`Source::create_slot`] is recorded in the transaction log. It must no longer be abandoned.
+    fn keep_slot(&self) {}
 
-    /// Drops the slot that [`Source::create_slot`] made, as far as that can be done, if its copy came to nothing.
+    /// Drops the slot from [`Source::create_slot`] after its copy failed. Best effort.
     async fn abandon_slot(&self) {}
 }

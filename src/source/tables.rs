@@ -1,4 +1,4 @@
-//! What a source says about its tables, so that the replica can be checked against it.
+//! A source's table definitions, against which the replica is checked.
 
 use super::SourceError;
 use crate::postgres::definition::TableDefinition;
@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Why a table that was replicated is not published now.
+/// Why a previously replicated table is no longer published.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Absence {
     /// The server has no table of that name.
@@ -20,18 +20,18 @@ pub enum Absence {
 
 #[async_trait]
 pub trait SourceTables: Send + Sync {
-    /// The published tables as they are now. The same `Arc` is returned while nothing changes.
+    /// Returns the currently published tables. The same `Arc` is returned while nothing changes.
     async fn definitions(&self) -> Result<Arc<[TableDefinition]>, SourceError>;
 
-    /// The last answer of [`Self::definitions`] or [`super::Source::publication`], without asking the server.
+    /// Returns the last result of [`Self::definitions`] or [`super::Source::publication`], without querying the server.
     fn last_definitions(&self) -> Option<Arc<[TableDefinition]>>;
 
     /// How long ago a table was last seen with changed columns, in the stream or in those definitions.
     fn altered_ago(&self) -> Option<Duration>;
 
-    /// What has become of these tables, which have left the publication.
+    /// Returns why each of these tables has left the publication.
     async fn absences(&self, names: &[String]) -> Result<BTreeMap<String, Absence>, SourceError>;
 
-    /// The problem of a publication that has stopped sending some kinds of changes.
-    fn restricted(&self) -> Problem;
+    /// Returns the problem to report when the publication has stopped sending some kinds of changes.
+    fn restricted_problem(&self) -> Problem;
 }

@@ -1,4 +1,4 @@
-//! A daemon on a shared log, from its start to its end: it watches, leads, resigns, and watches again.
+//! The lifecycle of a daemon on a shared log: it watches, leads, resigns, and watches again.
 
 use super::election::Election;
 use super::follower::{FollowError, Follower};
@@ -12,7 +12,7 @@ use crate::applier::{
     Applier, Components, ExitReason, Host, Inspector, Leadership, RecoveryError, StartError, Succession, Tablets,
 };
 use crate::coordinator::Settings;
-use crate::limits::{FOLLOW_EVERY, LOG_LOST_AFTER, TABLETS_ASKED_AT_TAKEOVER};
+use crate::limits::{FOLLOW_EVERY, LOG_LOST_AFTER, TAKEOVER_TABLET_TIMEOUT};
 use crate::metrics::TAKEOVERS;
 use crate::record::Epoch;
 use crate::source::Source;
@@ -24,19 +24,19 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
-/// What a candidate is made of.
-pub struct Candidacy {
+/// Everything that is needed to start a candidate.
+pub struct CandidateConfig {
     pub profile: Profile,
     pub log: EngineConfig,
     pub settings: Settings,
     pub tablets: Tablets,
-    /// Only to ask whether they answer.
+    /// Used only to check whether the sources respond.
     pub sources: Vec<Arc<dyn Source>>,
-    /// Makes what an applier needs. Each term begins with new sources, as a new process would.
+    /// Builds an applier's components. Each term starts with new sources, as a new process would.
     pub components: Box<dyn Fn(Leadership) -> Result<Components, String> + Send + Sync>,
 }
 
-/// A candidate as others look at it. Clones are cheap.
+/// A read-only view of a candidate. Clones are cheap.
 #[derive(Clone)]
 pub struct CandidateView {
     election: watch::Receiver<Election>,
@@ -56,54 +56,54 @@ impl CandidateView {
         self.election.borrow().epoch().unwrap_or_default()
     }
 
-    /// Whether it would know by now that another daemon has taken over.
+    /// Whether this daemon would have noticed by now if another one had taken over.
     #[must_use]
     pub fn is_up_to_date(&self) -> bool {
         self.election.borrow().is_up_to_date(self.started.elapsed())
     }
 
-    /// Its applier, while it leads.
+    /// Returns the applier's inspector while this daemon leads.
     #[must_use]
     pub fn inspector(&self) -> Option<Inspector> {
         self.inspector.borrow().clone()
     }
 }
 
-/// A daemon that leads or stands by.
+/// A daemon that is either the leader or a standby.
 pub struct Candidate {
-    candidacy: Candidacy,
+    config: CandidateConfig,
     election: watch::Sender<Election>,
-    /// From when the election's time counts.
+    /// The origin of the election's time.
     started: Instant,
     follower: Follower,
     applier: Option<Applier>,
     inspector: watch::Sender<Option<Inspector>>,
     leader: watch::Sender<Option<Arc<dyn TransactionLeader>>>,
-    /// The daemon that it last knew to lead, perhaps itself.
+    /// The last known leader, which may be this daemon.
     known_leader: Option<String>,
-    /// Closed when the last round is over.
+    /// Closed after the last round.
     rounds: oneshot::Receiver<()>,
     #[expect(dead_code, reason = "held, so that dropping the candidate ends it")]
-    asking: JoinSet<()>,
+    source_checks: JoinSet<()>,
 }
 
 impl Candidate {
-    /// Reads the log, and joins its daemons as a standby. Must be called within a tokio runtime.
+    /// Reads the log and joins its daemons as a standby. Must be called within a tokio runtime.
     ///
     /// # Errors
-    /// The log cannot be reached or read, or is not this replica's. Nothing was changed then.
-    pub async fn start(candidacy: Candidacy) -> Result<Self, StartError> {
-        let mut follower = Follower::new(candidacy.log.clone(), candidacy.settings.clone());
-        follower.compare(&candidacy.tablets, LOG_LOST_AFTER).await?;
-        check_map(&follower, &candidacy.tablets)?;
-        let election = watch::Sender::new(Election::new(candidacy.profile.clone()));
-        let mut asking = JoinSet::new();
-        asking.spawn(rounds::ask_sources(candidacy.sources.clone(), election.clone()));
+    /// The log is unreachable, unreadable, or belongs to another replica. Nothing has been changed in that case.
+    pub async fn start(config: CandidateConfig) -> Result<Self, StartError> {
+        let mut follower = Follower::new(config.log.clone(), config.settings.clone());
+        follower.compare(&config.tablets, LOG_LOST_AFTER).await?;
+        check_map(&follower, &config.tablets)?;
+        let election = watch::Sender::new(Election::new(config.profile.clone()));
+        let mut source_checks = JoinSet::new();
+        source_checks.spawn(rounds::check_sources(config.sources.clone(), election.clone()));
         let started = Instant::now();
-        let rounds = start_rounds(&candidacy.log, election.clone(), started)?;
+        let rounds = start_rounds(&config.log, election.clone(), started)?;
         let (inspector, leader) = Default::default();
         let candidate = Self {
-            candidacy,
+            config,
             election,
             started,
             follower,
@@ -112,10 +112,10 @@ impl Candidate {
             leader,
             known_leader: None,
             rounds,
-            asking,
+            source_checks,
         };
         let first =
-            |election: &Election| (election.heartbeat().round > 0).then(|| election.unanswered().map(str::to_owned));
+            |election: &Election| (election.heartbeat().round > 0).then(|| election.round_error().map(str::to_owned));
         match until(&candidate.election, first).await {
             Some(cause) => Err(StartError::Heartbeat(cause)),
             None => Ok(candidate),
@@ -131,24 +131,24 @@ impl Candidate {
         }
     }
 
-    /// The transaction leader while this daemon leads, to be served to others.
+    /// Returns the transaction leader while this daemon leads, so that it can be served to other processes.
     #[must_use]
     pub fn leader(&self) -> CurrentLeader {
         self.leader.subscribe()
     }
 
-    /// Watches and leads by turns, until its applier fails. Whoever gives this up calls [`Candidate::drain`] next.
+    /// Alternates between standby and leader until the applier fails. A caller that cancels this must call [`Candidate::drain`] next.
     ///
     /// # Errors
-    /// The log is of no use to this daemon, and waiting would not mend that.
+    /// This daemon cannot use the log, and waiting would not help.
     pub async fn run(&mut self) -> Result<ExitReason, StartError> {
         loop {
-            match Box::pin(self.take_turn()).await {
+            match Box::pin(self.run_term()).await {
                 Ok(None) => {}
-                Ok(Some(ended)) => return Ok(ended),
+                Ok(Some(exit)) => return Ok(exit),
                 Err(StartError::NotYet(cause)) => {
-                    self.set_fault(Some(cause));
-                    // Long enough for the others to hear of it, and to go first.
+                    self.set_error(Some(cause));
+                    // Wait long enough for the other daemons to see the error and take over first.
                     sleep(FOLLOW_EVERY).await;
                 }
                 Err(error) => return Err(error),
@@ -156,26 +156,26 @@ impl Candidate {
         }
     }
 
-    /// Drains its applier, if it leads, and tells the others that they need not wait for it.
+    /// Drains the applier if this daemon leads, and notifies the other daemons that they need not wait for it.
     pub async fn drain(mut self) -> ExitReason {
-        let ended = match self.applier.take() {
+        let exit = match self.applier.take() {
             Some(applier) => applier.drain().await,
             None => ExitReason::Drained,
         };
         self.election.send_modify(Election::handle_left);
         timeout(LOG_LOST_AFTER, &mut self.rounds).await.ok();
-        ended
+        exit
     }
 
-    /// Stands by until it is called, then leads for one term. Answers what ends the daemon, if anything.
-    async fn take_turn(&mut self) -> Result<Option<ExitReason>, StartError> {
-        let after = self.stand_by().await.map_err(may_pass)?;
+    /// Waits as a standby until elected, then leads for one term. Returns an exit reason if the daemon must exit.
+    async fn run_term(&mut self) -> Result<Option<ExitReason>, StartError> {
+        let after = self.stand_by().await.map_err(retry_on_outage)?;
         let election = self.election.clone();
         election.send_modify(|election| election.handle_claimed(after, Host::default().clock.now().micros()));
-        let ended = tokio::select! {
+        let result = tokio::select! {
             biased;
             why = until(&election, |election| election.term_end().map(str::to_owned)) => Ok(why),
-            ended = Box::pin(self.lead(after)) => match ended {
+            result = Box::pin(self.lead(after)) => match result {
                 Ok(fenced @ ExitReason::Fenced(_)) => Ok(fenced.to_string()),
                 Err(StartError::Recovery(RecoveryError::Log(late @ LogError::Fenced { .. }))) => Ok(late.to_string()),
                 other => Err(other),
@@ -185,61 +185,60 @@ impl Candidate {
         self.leader.send_replace(None);
         let has_led = self.applier.take().is_some();
         election.send_modify(Election::handle_resigned);
-        match ended {
+        match result {
             Ok(why) if has_led => warn!(why, "this daemon leads no more: it gives its slots back, and stands by"),
             Ok(why) => info!(why, "this daemon does not take over"),
-            // A log that nobody has been seen to take, and that cannot be taken, counts as misconfigured.
+            // If the log cannot be taken over and no daemon has ever been seen to lead, treat it as misconfigured.
             Err(other) if self.known_leader.is_none() => return other.map(Some),
-            Err(other) => return other.map(Some).map_err(may_pass),
+            Err(other) => return other.map(Some).map_err(retry_on_outage),
         }
         Ok(None)
     }
 
-    /// Follows the log until this daemon is to take it; answers after which epoch.
+    /// Follows the log until this daemon should take over, and returns the epoch that it succeeds.
     async fn stand_by(&mut self) -> Result<Option<Epoch>, StartError> {
-        let called = |election: &Election| election.is_called().then(|| election.epoch());
+        let elected = |election: &Election| election.is_elected().then(|| election.epoch());
         loop {
             self.note_leader()?;
-            let (is_called, has_fault) = {
+            let (is_elected, has_error) = {
                 let election = self.election.borrow();
-                (election.is_called(), election.heartbeat().fault.is_some())
+                (election.is_elected(), election.heartbeat().fault.is_some())
             };
-            self.follow(is_called || has_fault).await?;
-            self.set_fault(None);
+            self.follow(is_elected || has_error).await?;
+            self.set_error(None);
             // The leader may have come back meanwhile.
-            if is_called && let Some(after) = called(&self.election.borrow()) {
+            if is_elected && let Some(after) = elected(&self.election.borrow()) {
                 return Ok(after);
             }
-            timeout(FOLLOW_EVERY, until(&self.election, called)).await.ok();
+            timeout(FOLLOW_EVERY, until(&self.election, elected)).await.ok();
         }
     }
 
-    /// Reads what is new; before a takeover and after a fault, compares it with the tablets. A call does not outlast an outage
-    /// that rounds notice.
-    async fn follow(&mut self, compares: bool) -> Result<(), StartError> {
-        let Self { follower, election, candidacy: Candidacy { tablets, .. }, .. } = self;
+    /// Replays new entries. With `compare_tablets`, as before a takeover or after an error, also compares the log with the tablets. Returns early if the rounds detect an outage.
+    async fn follow(&mut self, compare_tablets: bool) -> Result<(), StartError> {
+        let Self { follower, election, config: CandidateConfig { tablets, .. }, .. } = self;
         let read = async {
-            if !compares {
+            if !compare_tablets {
                 return Ok(follower.catch_up().await?);
             }
-            // Only the tablets can tell a restored or empty place from their log.
-            let unanswered = follower.compare(tablets, TABLETS_ASKED_AT_TAKEOVER).await?;
-            unanswered.map_or(Ok(()), |cause| Err(StartError::NotYet(cause)))
+            // Only the tablets can distinguish a restored or empty log from their own.
+            let unreachable = follower.compare(tablets, TAKEOVER_TABLET_TIMEOUT).await?;
+            unreachable.map_or(Ok(()), |cause| Err(StartError::NotYet(cause)))
         };
         tokio::select! {
             biased;
-            cause = until(election, |election| election.unanswered().map(str::to_owned)) => return Err(StartError::Heartbeat(cause)),
+            cause = until(election, |election| election.round_error().map(str::to_owned)) => return Err(StartError::Heartbeat(cause)),
             read = read => read?,
         }
         check_map(follower, tablets)?;
         self.check_sources()
     }
 
-    /// A leader removes the source servers that its configuration lacks. Behind another leader, that configuration may be an old one.
+    /// Checks that the configuration has all of the log's source servers, because a leader removes those that it lacks. After another daemon has led, this configuration may be outdated.
     fn check_sources(&self) -> Result<(), StartError> {
-        let names = Vec::from_iter(self.candidacy.sources.iter().map(|source| source.name()));
-        let fold = self.follower.fold.as_ref().filter(|_| self.known_leader.is_some() && !names.is_empty());
-        match fold.and_then(|fold| fold.coordinator.unconfigured(&names).pop()) {
+        let names = Vec::from_iter(self.config.sources.iter().map(|source| source.name()));
+        let replayed = self.follower.replayed.as_ref().filter(|_| self.known_leader.is_some() && !names.is_empty());
+        match replayed.and_then(|fold| fold.coordinator.unconfigured(&names).pop()) {
             Some((_, name)) => Err(StartError::NotYet(format!(
                 "its configuration lacks source server {name}; add it and restart, or stop all daemons to remove that server"
             ))),
@@ -247,11 +246,11 @@ impl Candidate {
         }
     }
 
-    /// Takes the log, and runs an applier until that ends.
+    /// Takes over the log and runs an applier until it exits.
     async fn lead(&mut self, after: Option<Epoch>) -> Result<ExitReason, StartError> {
-        let Candidacy { profile, log, settings, components, .. } = &self.candidacy;
+        let CandidateConfig { profile, log, settings, components, .. } = &self.config;
         let log = txn_log::engine(log.clone()).map_err(RecoveryError::from)?;
-        let succession = Box::new(Succession { after, fold: self.follower.fold.take() });
+        let succession = Box::new(Succession { after, replayed: self.follower.replayed.take() });
         let components = components(Leadership::Elected { log, settings: settings.clone(), succession });
         let components = Components { owner: profile.name.clone(), ..components.map_err(StartError::Sources)? };
         let applier = self.applier.insert(Applier::start(components).await?);
@@ -263,10 +262,10 @@ impl Candidate {
         Ok(applier.wait().await)
     }
 
-    /// Says who leads when that changes.
+    /// Logs the leader when it changes.
     fn note_leader(&mut self) -> Result<(), StartError> {
-        let Some(leader) = self.election.borrow().living_leader().cloned() else { return Ok(()) };
-        if self.candidacy.tablets.are_here() {
+        let Some(leader) = self.election.borrow().live_leader().cloned() else { return Ok(()) };
+        if self.config.tablets.are_in_process() {
             return Err(FollowError::from(Mismatch::second_daemon(&leader.name)).into());
         }
         if self.known_leader.as_ref() != Some(&leader.name) {
@@ -276,20 +275,20 @@ impl Candidate {
         Ok(())
     }
 
-    fn set_fault(&self, fault: Option<String>) {
-        if self.election.borrow().heartbeat().fault == fault {
+    fn set_error(&self, error: Option<String>) {
+        if self.election.borrow().heartbeat().fault == error {
             return;
         }
-        match &fault {
+        match &error {
             Some(cause) => warn!(cause, "this daemon cannot take over now"),
             None => info!("this daemon can take over again"),
         }
-        self.election.send_modify(|election| election.handle_fault(fault));
+        self.election.send_modify(|election| election.handle_error(error));
     }
 }
 
 impl Drop for Candidate {
-    /// Ends the thread of its rounds.
+    /// Stops the heartbeat thread.
     fn drop(&mut self) {
         self.election.send_modify(Election::handle_left);
     }
@@ -298,22 +297,22 @@ impl Drop for Candidate {
 impl From<FollowError> for StartError {
     fn from(error: FollowError) -> Self {
         match error {
-            FollowError::Unread(error) => Self::Recovery(error),
+            FollowError::Unreadable(error) => Self::Recovery(error),
             FollowError::Mismatch(Mismatch { what, remedy }) => Self::OtherLog { what, remedy },
         }
     }
 }
 
-/// A configuration that does not fit the log is refused now, and not when the leader has died.
+/// Rejects a configuration that does not match the log now, rather than when the leader has died.
 fn check_map(follower: &Follower, tablets: &Tablets) -> Result<(), StartError> {
-    let mut misfits = follower.fold.iter().flat_map(|fold| fold.coordinator.misfits(&tablets.cut()));
-    misfits.next().map_or(Ok(()), |misfit| Err(StartError::Configuration(misfit)))
+    let mut mismatches = follower.replayed.iter().flat_map(|replayed| replayed.coordinator.config_mismatches(&tablets.partitioning()));
+    mismatches.next().map_or(Ok(()), |mismatch| Err(StartError::Configuration(mismatch)))
 }
 
-/// Makes an outage of a log that has answered before something to wait for.
-fn may_pass(error: StartError) -> StartError {
+/// Turns an outage of a log that has responded before into a retryable error.
+fn retry_on_outage(error: StartError) -> StartError {
     match &error {
-        StartError::Recovery(RecoveryError::Log(LogError::Damaged(_) | LogError::Poisoned(_) | LogError::Unfit(_))) => {
+        StartError::Recovery(RecoveryError::Log(LogError::Damaged(_) | LogError::Poisoned(_) | LogError::Unusable(_))) => {
             error
         }
         StartError::Recovery(RecoveryError::Log(_)) | StartError::Heartbeat(_) => StartError::NotYet(error.to_string()),
@@ -321,7 +320,7 @@ fn may_pass(error: StartError) -> StartError {
     }
 }
 
-/// Rounds get a thread of their own: the runtime's may all be busy for seconds.
+/// Starts the rounds on their own thread, because all the runtime's threads may be busy for seconds.
 fn start_rounds(
     log: &EngineConfig,
     election: watch::Sender<Election>,
@@ -329,22 +328,22 @@ fn start_rounds(
 ) -> Result<oneshot::Receiver<()>, StartError> {
     let log = rounds::connect(log).map_err(RecoveryError::from)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let (running, over) = oneshot::channel();
+    let (running, finished) = oneshot::channel();
     std::thread::Builder::new().name("heartbeat".into()).spawn(move || {
-        runtime.block_on(rounds::make_rounds(log, election, started));
+        runtime.block_on(rounds::run_rounds(log, election, started));
         drop(running);
     })?;
-    Ok(over)
+    Ok(finished)
 }
 
-/// Waits until the election has an answer.
-async fn until<T>(election: &watch::Sender<Election>, answer: impl Fn(&Election) -> Option<T>) -> T {
+/// Waits until `check` returns a value for the election's state.
+async fn until<T>(election: &watch::Sender<Election>, check: impl Fn(&Election) -> Option<T>) -> T {
     let mut election = election.subscribe();
     loop {
-        if let Some(answer) = answer(&election.borrow_and_update()) {
-            return answer;
+        if let Some(value) = check(&election.borrow_and_update()) {
+            return value;
         }
-        // The sender is borrowed, so it cannot be gone.
+        // This cannot fail, because the sender is borrowed.
         election.changed().await.ok();
     }
 }

@@ -1,4 +1,4 @@
-//! What a daemon tells the others. It is JSON, because programs of different versions read it during an upgrade.
+//! The heartbeat that a daemon publishes to the others. It is JSON, because different versions read it during an upgrade.
 
 use crate::record::Epoch;
 use bytes::Bytes;
@@ -8,22 +8,22 @@ use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::Path;
 
-/// Who a daemon is.
+/// A daemon's identity.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Profile {
-    /// Another one at each start.
+    /// A name that changes at every start.
     pub name: String,
-    /// Its machine and data folder, which a restart keeps.
+    /// The daemon's host and data directory, which stay the same across restarts.
     pub home: String,
-    /// Its admin address, for people.
+    /// The daemon's admin address, for display.
     pub admin: String,
-    /// Its program's.
+    /// The daemon's untorn version.
     pub version: String,
 }
 
 impl Profile {
-    /// That of this process.
+    /// Creates the profile of this process.
     #[must_use]
     pub fn new(data_dir: &Path, admin: SocketAddr) -> Self {
         let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_else(|_| "untorn".into());
@@ -32,15 +32,15 @@ impl Profile {
             ip if ip.is_loopback() => format!("{admin} on {}", host.trim()),
             _ => admin.to_string(),
         };
-        // The name becomes a key at the log's server.
-        let host = host.trim().replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
-        // In a container every start has the same process number.
+        // The name is used as a key on the log's server.
+        let host = host.trim().replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+        // Add a random suffix, because in a container every start has the same process ID.
         let name = format!("{host}-{}-{:04x}", std::process::id(), SmallRng::from_os_rng().random::<u16>());
         let home = format!("{host}:{}", data_dir.display());
         Self { name, home, admin, version: env!("CARGO_PKG_VERSION").into() }
     }
 
-    /// Its version, in a form that sorts.
+    /// Returns the version in a sortable form.
     pub(super) fn version_numbers(&self) -> Vec<u64> {
         self.version.split(['.', '-', '+']).map_while(|number| number.parse().ok()).collect()
     }
@@ -52,15 +52,15 @@ pub(super) struct Heartbeat {
     pub(super) profile: Profile,
     /// Makes each heartbeat differ from the last.
     pub(super) round: u64,
-    /// When it last took the log: microseconds since 1970, for people.
+    /// When the daemon last took over the log, in microseconds since 1970. For display only.
     pub(super) leads_since: Option<u64>,
-    /// It does not lead under this epoch, or a lower one.
+    /// The daemon does not lead under this epoch or any lower one.
     pub(super) resigned: Epoch,
-    /// Its process ends.
+    /// The daemon's process is exiting.
     pub(super) has_left: bool,
-    /// The source servers that do not answer it; `None` until it has asked.
+    /// The source servers that the daemon cannot reach; `None` until it has checked.
     pub(super) unreached: Option<Vec<String>>,
-    /// Why it cannot read or take the log.
+    /// Why the daemon cannot read or take over the log.
     pub(super) fault: Option<String>,
 }
 
@@ -70,16 +70,16 @@ impl Heartbeat {
         serde_json::to_vec(self).unwrap_or_default().into()
     }
 
-    /// One that cannot be read still shows that its daemon lives.
+    /// Decodes a heartbeat. An unreadable one still shows that its daemon is alive.
     pub(super) fn decode(name: &str, bytes: &[u8]) -> Self {
-        let unread = |_| Self { fault: Some("its heartbeat cannot be read".into()), ..Self::default() };
-        let mut heartbeat: Self = serde_json::from_slice(bytes).unwrap_or_else(unread);
+        let unreadable = |_| Self { fault: Some("its heartbeat cannot be read".into()), ..Self::default() };
+        let mut heartbeat: Self = serde_json::from_slice(bytes).unwrap_or_else(unreadable);
         name.clone_into(&mut heartbeat.profile.name);
         heartbeat
     }
 
-    /// How many source servers do not answer it.
-    pub(super) fn misses(&self) -> usize {
+    /// Returns the number of source servers that the daemon cannot reach.
+    pub(super) fn unreachable_count(&self) -> usize {
         self.unreached.as_ref().map_or(usize::MAX, Vec::len)
     }
 }

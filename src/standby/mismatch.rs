@@ -1,18 +1,17 @@
-//! Whether a log and the replica's tablets belong together. A log at a server can be replaced or restored without its tablets,
-//! and whoever appended to it then would decide positions a second time.
+//! Checks that a transaction log and the replica's tablets belong together. A log on a server can be replaced or restored without its tablets, and appending to it would then decide the same positions a second time.
 
-use crate::applier::LogFold;
+use crate::applier::ReplayedLog;
 use crate::tablet::LogBinding;
 use crate::txn_log::Opened;
 
-/// What to do where a second daemon cannot be.
+/// The remedy for a setup that does not allow a second daemon.
 const ONE_DAEMON: &str = "run one daemon, with that data folder, or keep the replica at tablet servers \
     (replica.kind = \"grpc\"); another replica needs a place of its own in [log]";
 
 const OWN_LOG: &str =
     "name this replica's own log in [log], or start over with empty tablets and an empty place for the log";
 
-/// Why a daemon must not take a log.
+/// Why a daemon must not take over a log.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{what}; {remedy}")]
 pub(crate) struct Mismatch {
@@ -21,7 +20,7 @@ pub(crate) struct Mismatch {
 }
 
 impl Mismatch {
-    /// The replica is in a data folder, and not in this daemon's.
+    /// The replica is stored in another daemon's data directory.
     pub(crate) fn second_daemon(first: &str) -> Self {
         let what = format!(
             "a second daemon cannot use this log: embedded tablets, and what is staged for a PostgreSQL replica, are in the data \
@@ -30,13 +29,13 @@ impl Mismatch {
         Self { what, remedy: ONE_DAEMON }
     }
 
-    /// The log has had a replica, and every tablet is empty.
-    pub(super) fn of_empty_tablets(log: &LogFold) -> Self {
+    /// The log has had a replica, but every tablet is empty.
+    pub(super) fn of_empty_tablets(log: &ReplayedLog) -> Self {
         let id = &log.opened.log_id;
         Self { what: format!("log {id} belongs to another replica: these tablets are empty"), remedy: OWN_LOG }
     }
 
-    /// Compares a tablet with the log, which was asked after it.
+    /// Compares a tablet with the log, which must have been read after the tablet.
     pub(super) fn of_tablet(name: &str, tablet: &LogBinding, log: Option<&Opened>) -> Option<Self> {
         let bound = format!("replica tablet {name} belongs to log {}", tablet.log_id);
         let Some(Opened { log_id, epoch, last }) = log else {
@@ -46,11 +45,11 @@ impl Mismatch {
         if *log_id != tablet.log_id {
             return Some(Self { what: format!("this is a foreign log, {log_id}: {bound}"), remedy: OWN_LOG });
         }
-        (tablet.heard > *last || tablet.owner > *epoch).then(|| Self {
+        (tablet.received > *last || tablet.owner > *epoch).then(|| Self {
             what: format!(
                 "the log is an older copy, like a restored backup: it ends at entry {} and epoch {}, and replica tablet {name} has \
                  seen entry {} and epoch {}",
-                last.0, epoch.0, tablet.heard.0, tablet.owner.0
+                last.0, epoch.0, tablet.received.0, tablet.owner.0
             ),
             remedy: "bring the newest log back, or start over with empty tablets and an empty place for the log",
         })

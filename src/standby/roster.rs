@@ -1,4 +1,4 @@
-//! Who leads, since when, and who would follow, as one daemon sees it.
+//! The leader, since when it leads, and the order of succession, as one daemon sees them.
 
 use crate::postgres::timestamp;
 use serde::{Deserialize, Serialize};
@@ -10,7 +10,7 @@ pub struct Member {
     pub name: String,
     /// Its admin address.
     pub admin: String,
-    /// Its program's.
+    /// Its untorn version.
     pub version: String,
     /// Why it would not take over.
     pub obstacle: Option<String>,
@@ -19,30 +19,30 @@ pub struct Member {
 /// The daemons on a shared log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Roster {
-    /// The daemon that answers.
+    /// The name of the responding daemon.
     pub name: String,
-    /// `None` while nobody is known to lead.
+    /// `None` while no leader is known.
     pub leader: Option<Member>,
-    /// When it took over: microseconds since 1970, by its clock.
+    /// When the leader took over, in microseconds since 1970 by its own clock.
     pub since_micros: Option<u64>,
-    /// In the order in which they would follow.
+    /// The standbys in order of succession.
     pub standbys: Vec<Member>,
 }
 
 impl Roster {
-    /// Why the daemon that answers would not take over.
+    /// Returns why the responding daemon would not take over.
     #[must_use]
     pub fn own_obstacle(&self) -> Option<&str> {
         self.standbys.iter().find(|standby| standby.name == self.name)?.obstacle.as_deref()
     }
 
-    /// Whether a daemon leads that is not the one that answers.
+    /// Whether a daemon other than the responding one leads.
     #[must_use]
     pub fn other_leads(&self) -> bool {
         self.leader.as_ref().is_some_and(|leader| leader.name != self.name)
     }
 
-    /// Who leads, as a standby says it.
+    /// Returns a standby's message about which daemon leads.
     #[must_use]
     pub fn who_leads(&self) -> String {
         match &self.leader {
@@ -52,28 +52,28 @@ impl Roster {
         }
     }
 
-    fn described(&self, member: &Member) -> String {
-        let place = if member.name == self.name { "this daemon" } else { &member.admin };
-        format!("{} ({place}, version {})", member.name, member.version)
+    fn describe(&self, member: &Member) -> String {
+        let location = if member.name == self.name { "this daemon" } else { &member.admin };
+        format!("{} ({location}, version {})", member.name, member.version)
     }
 }
 
 impl fmt::Display for Roster {
-    /// A line a daemon.
+    /// Prints one line per daemon.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let leader = self.leader.as_ref().map_or_else(|| "none".into(), |leader| self.described(leader));
+        let leader = self.leader.as_ref().map_or_else(|| "none".into(), |leader| self.describe(leader));
         let since = self.since_micros.map(|since| format!(" since {}", timestamp::utc(since)));
         writeln!(f, "leader:  {leader}{}", since.unwrap_or_default())?;
         if self.standbys.is_empty() {
             writeln!(f, "standby: none")?;
         }
-        for (place, standby) in self.standbys.iter().enumerate() {
+        for (index, standby) in self.standbys.iter().enumerate() {
             let outlook = match &standby.obstacle {
                 Some(obstacle) => format!("would not follow: {obstacle}"),
-                None if place == 0 => "would follow".into(),
+                None if index == 0 => "would follow".into(),
                 None => "would follow after that".into(),
             };
-            writeln!(f, "standby: {} {outlook}", self.described(standby))?;
+            writeln!(f, "standby: {} {outlook}", self.describe(standby))?;
         }
         Ok(())
     }

@@ -1,8 +1,8 @@
-//! What the election is told all the while: rounds beside the log, and which source servers answer.
+//! The election's periodic inputs: heartbeat rounds on the log's server, and checks of the source servers.
 
 use super::election::Election;
 use super::heartbeat::{Heartbeat, Profile};
-use crate::limits::{HEARTBEAT_EVERY, PROBE_DEADLINE_MS, SOURCES_ASKED_EVERY, TAKE_OVER_AFTER};
+use crate::limits::{HEARTBEAT_EVERY, PROBE_DEADLINE_MS, SOURCE_CHECK_INTERVAL, TAKE_OVER_AFTER};
 use crate::source::Source;
 use crate::txn_log::{self, EngineConfig, LogError, LogWatch};
 use futures::future::join_all;
@@ -15,53 +15,53 @@ pub(super) fn connect(log: &EngineConfig) -> Result<Box<dyn LogWatch>, LogError>
     txn_log::watch(log)?.ok_or_else(|| LogError::Unavailable(format!("{log} cannot be shared")))
 }
 
-/// Makes rounds, until one has said that this daemon has left.
-pub(super) async fn make_rounds(mut log: Box<dyn LogWatch>, election: watch::Sender<Election>, started: Instant) {
+/// Runs rounds until one has published that this daemon has left.
+pub(super) async fn run_rounds(mut log: Box<dyn LogWatch>, election: watch::Sender<Election>, started: Instant) {
     loop {
-        let begun = Instant::now();
-        let (heartbeat, patience, gone) = {
+        let round_start = Instant::now();
+        let (heartbeat, round_timeout, expired) = {
             let election = election.borrow();
-            (election.heartbeat().clone(), election.patience(started.elapsed()), election.to_forget())
+            (election.heartbeat().clone(), election.round_timeout(started.elapsed()), election.expired_peer())
         };
         let round = async {
-            log.beat(&heartbeat.profile.name, heartbeat.encode()).await?;
-            if let Some(gone) = gone {
-                // One that stays does no harm.
-                log.forget(&gone).await.ok();
+            log.put_heartbeat(&heartbeat.profile.name, heartbeat.encode()).await?;
+            if let Some(expired) = expired {
+                // A heartbeat that is not removed does no harm.
+                log.remove_heartbeat(&expired).await.ok();
             }
-            log.look().await
+            log.poll().await
         };
-        let late = |_| Err(LogError::Unavailable("it does not answer".into()));
-        let answer = timeout(patience, round).await.unwrap_or_else(late).map_err(|error| error.to_string());
+        let timed_out = |_| Err(LogError::Unavailable("it does not answer".into()));
+        let result = timeout(round_timeout, round).await.unwrap_or_else(timed_out).map_err(|error| error.to_string());
         if heartbeat.has_left {
             return;
         }
-        election.send_modify(|election| election.handle_round(started.elapsed(), answer));
-        sleep_until(begun + HEARTBEAT_EVERY).await;
+        election.send_modify(|election| election.handle_round(started.elapsed(), result));
+        sleep_until(round_start + HEARTBEAT_EVERY).await;
     }
 }
 
-/// Asks every source server whether it is there, again and again.
-pub(super) async fn ask_sources(sources: Vec<Arc<dyn Source>>, election: watch::Sender<Election>) {
+/// Periodically checks which source servers respond.
+pub(super) async fn check_sources(sources: Vec<Arc<dyn Source>>, election: watch::Sender<Election>) {
     loop {
-        let asked = sources.iter().map(|source| timeout(Duration::from_millis(PROBE_DEADLINE_MS), source.ping()));
-        let answers = sources.iter().zip(join_all(asked).await);
-        let unreached = answers.filter(|(_, answer)| !matches!(answer, Ok(Ok(()))));
-        let unreached = unreached.map(|(source, _)| source.name().to_owned()).collect();
-        election.send_modify(|election| election.handle_unreached(unreached));
-        sleep(SOURCES_ASKED_EVERY).await;
+        let pings = sources.iter().map(|source| timeout(Duration::from_millis(PROBE_DEADLINE_MS), source.ping()));
+        let results = sources.iter().zip(join_all(pings).await);
+        let unreachable = results.filter(|(_, result)| !matches!(result, Ok(Ok(()))));
+        let unreachable = unreachable.map(|(source, _)| source.name().to_owned()).collect();
+        election.send_modify(|election| election.handle_unreachable(unreachable));
+        sleep(SOURCE_CHECK_INTERVAL).await;
     }
 }
 
-/// The daemons that run on a log, for somebody who is none of them. Changes nothing.
-pub(crate) async fn living_daemons(log: &EngineConfig) -> Result<Vec<Profile>, LogError> {
+/// Returns the daemons that are running on a log, for a caller that is not one of them. Changes nothing.
+pub(crate) async fn running_daemons(log: &EngineConfig) -> Result<Vec<Profile>, LogError> {
     let mut log = connect(log)?;
-    let before = log.look().await?.heartbeats;
+    let before = log.poll().await?.heartbeats;
     if before.is_empty() {
         return Ok(Vec::new());
     }
     sleep(TAKE_OVER_AFTER).await;
-    let changed = log.look().await?.heartbeats.into_iter().filter(|(name, bytes)| before.get(name) != Some(bytes));
+    let changed = log.poll().await?.heartbeats.into_iter().filter(|(name, bytes)| before.get(name) != Some(bytes));
     let heartbeats = changed.map(|(name, bytes)| Heartbeat::decode(&name, &bytes));
     Ok(heartbeats.filter(|heartbeat| !heartbeat.has_left).map(|heartbeat| heartbeat.profile).collect())
 }

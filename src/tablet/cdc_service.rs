@@ -15,8 +15,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::oneshot;
 use tonic::{Code, Request, Response, Status};
 
-/// A service of this log's tablets. Of one reader's polls of one tablet only the newest is in work: a newer one ends it
-/// with ABORTED, so that a poll left behind by a lost connection holds nothing.
+/// Creates a service for the change log's tablets. Only a reader's newest poll of a tablet stays in progress: it ends the previous one with ABORTED, so that a poll left behind by a lost connection ties up no resources.
 #[must_use]
 pub fn cdc_service(log: Arc<dyn ChangeLog>) -> CdcServiceServer<impl CdcService> {
     CdcServiceServer::new(CdcHandler { log, polls: Polls::default() })
@@ -46,11 +45,11 @@ impl CdcService for CdcHandler {
     ) -> Result<Response<pb::GetCdcRecordsResponse>, Status> {
         let request = request.into_inner();
         check_reader(&request.reader)?;
-        let (history, shared) = self.log.history(&request.tablet, &request.history).map_err(status)?;
+        let (history, shared_end) = self.log.history(&request.tablet, &request.history).map_err(status)?;
         let after = request.after.map(OpId::from).unwrap_or_default();
-        let is_ours =
-            request.history.is_empty() || request.history == history || shared.is_some_and(|end| after <= end);
-        let (shared_upto, sent_at_micros) = (shared.map(Into::into), micros_now());
+        let is_same_history =
+            request.history.is_empty() || request.history == history || shared_end.is_some_and(|end| after <= end);
+        let (shared_upto, sent_at_micros) = (shared_end.map(Into::into), micros_now());
         let empty = pb::GetCdcRecordsResponse {
             history,
             shared_upto,
@@ -58,8 +57,8 @@ impl CdcService for CdcHandler {
             sent_at_micros,
             ..Default::default()
         };
-        if !is_ours {
-            // Its positions mean nothing here, also what it acknowledges.
+        if !is_same_history {
+            // The reader's positions belong to another history, so they are meaningless here, including the acknowledged one.
             return Ok(Response::new(empty));
         }
         let (_poll, superseded) = self.polls.begin(&request.tablet, &request.reader)?;
@@ -107,10 +106,10 @@ impl CdcService for CdcHandler {
             )));
         }
         let transactions = request.transactions.into_iter().map(Into::into).collect();
-        let answer = self.log.check_transactions(&request.tablet, transactions).await.map_err(status)?;
+        let result = self.log.check_transactions(&request.tablet, transactions).await.map_err(status)?;
         Ok(Response::new(pb::CheckTransactionsResponse {
-            not_running: answer.transactions.iter().map(Into::into).collect(),
-            as_of: Some(answer.as_of.into()),
+            not_running: result.transactions.iter().map(Into::into).collect(),
+            as_of: Some(result.as_of.into()),
             history: self.log.history(&request.tablet, "").map_err(status)?.0,
         }))
     }
@@ -141,9 +140,9 @@ fn check_reader(reader: &str) -> Result<(), Status> {
 fn status(error: ChangeLogError) -> Status {
     let code = match error {
         ChangeLogError::NotFound(_) => Code::NotFound,
-        ChangeLogError::Gone { .. } | ChangeLogError::TooOld(_) => Code::OutOfRange,
-        ChangeLogError::NoCopies => Code::Unimplemented,
-        ChangeLogError::Copied(_) => Code::FailedPrecondition,
+        ChangeLogError::Trimmed { .. } | ChangeLogError::TooOld(_) => Code::OutOfRange,
+        ChangeLogError::CopiesUnsupported => Code::Unimplemented,
+        ChangeLogError::NeedsCopy(_) => Code::FailedPrecondition,
         ChangeLogError::Unavailable(_) => Code::Unavailable,
     };
     Status::new(code, error.to_string())
@@ -154,54 +153,54 @@ fn micros_now() -> u64 {
     u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// A tablet's and a reader's name.
+/// A tablet name and a reader name.
 type PollKey = (String, String);
 
-/// The polls in work: the newest of each reader at each tablet.
+/// The polls in progress: the newest one for each reader and tablet.
 #[derive(Clone, Default)]
 struct Polls(Arc<Mutex<PollTable>>);
 
 #[derive(Default)]
 struct PollTable {
-    /// Counts the polls ever begun, so that no two share a number.
-    begun: u64,
-    /// Each poll's number, and what ends it when it is dropped.
+    /// The number of polls ever started, which gives each a unique ID.
+    started: u64,
+    /// Each poll's ID, and a sender that cancels the poll when dropped.
     newest: BTreeMap<PollKey, (u64, oneshot::Sender<()>)>,
 }
 
-/// A poll in work; it leaves the table when it is dropped.
+/// A poll in progress. Dropping it removes it from the table.
 struct Poll {
     polls: Polls,
     key: PollKey,
-    number: u64,
+    id: u64,
 }
 
 impl Polls {
     fn lock(&self) -> MutexGuard<'_, PollTable> {
-        // Nothing that holds the lock can leave the table half changed.
+        // No code that holds the lock can leave the table partially updated.
         self.0.lock()
     }
 
-    /// Enters a poll and ends the one in whose place it comes. The receiver is ready when this one's place is taken.
+    /// Registers a poll and cancels the one that it supersedes. The receiver completes when this poll is superseded in turn.
     fn begin(&self, tablet: &str, reader: &str) -> Result<(Poll, oneshot::Receiver<()>), Status> {
         let key = (tablet.to_owned(), reader.to_owned());
-        let (end, superseded) = oneshot::channel();
+        let (cancel, superseded) = oneshot::channel();
         let mut table = self.lock();
         if table.newest.len() >= CDC_POLLS_MAX && !table.newest.contains_key(&key) {
             return Err(Status::resource_exhausted(format!("{CDC_POLLS_MAX} polls are in work here; try again later")));
         }
-        table.begun += 1;
-        let number = table.begun;
-        table.newest.insert(key.clone(), (number, end));
+        table.started += 1;
+        let id = table.started;
+        table.newest.insert(key.clone(), (id, cancel));
         drop(table);
-        Ok((Poll { polls: self.clone(), key, number }, superseded))
+        Ok((Poll { polls: self.clone(), key, id }, superseded))
     }
 }
 
 impl Drop for Poll {
     fn drop(&mut self) {
         let mut table = self.polls.lock();
-        if table.newest.get(&self.key).is_some_and(|(number, _)| *number == self.number) {
+        if table.newest.get(&self.key).is_some_and(|(id, _)| *id == self.id) {
             table.newest.remove(&self.key);
         }
     }
@@ -222,7 +221,7 @@ mod tests {
     use tokio::sync::watch;
     use tonic::transport::Channel;
 
-    /// One tablet, "t1", whose records are the numbers up to what was written; those up to 3 are gone.
+    /// A change log with one tablet, "t1", whose records are numbered up to `written`. Records up to 3 have been trimmed.
     struct Numbers {
         written: watch::Sender<u64>,
         acknowledged: Mutex<Option<OpId>>,
@@ -244,7 +243,7 @@ mod tests {
                 return Err(ChangeLogError::NotFound(request.tablet));
             }
             if request.after < OpId::new(1, 3) {
-                return Err(ChangeLogError::Gone { after: request.after, oldest: OpId::new(1, 3) });
+                return Err(ChangeLogError::Trimmed { after: request.after, oldest: OpId::new(1, 3) });
             }
             if request.acknowledged.is_some() {
                 *self.acknowledged.lock() = request.acknowledged;
@@ -268,13 +267,13 @@ mod tests {
         }
     }
 
-    /// The log with this many records written, and a client of its service. Dropping the sender shuts the server down.
-    async fn served(written: u64) -> (Arc<Numbers>, CdcServiceClient<Channel>, oneshot::Sender<()>) {
+    /// Returns a change log with `written` records, and a client of its service. Dropping the sender shuts the server down.
+    async fn start_server(written: u64) -> (Arc<Numbers>, CdcServiceClient<Channel>, oneshot::Sender<()>) {
         let log = Arc::new(Numbers { written: watch::Sender::new(written), acknowledged: Mutex::default() });
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let (shut_down, down) = oneshot::channel();
-        tokio::spawn(serve(listener, ServedTablets::new(), Some(log.clone()), async { drop(down.await) }));
+        let (shut_down, shutdown_signal) = oneshot::channel();
+        tokio::spawn(serve(listener, ServedTablets::new(), Some(log.clone()), async { drop(shutdown_signal.await) }));
         (log, CdcServiceClient::new(Address::from(&url).channel().unwrap()), shut_down)
     }
 
@@ -289,8 +288,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn records_are_served_as_they_are_held() {
-        let (log, mut client, _up) = served(5).await;
+    async fn records_are_served_as_stored() {
+        let (log, mut client, _shutdown) = start_server(5).await;
         let request = pb::GetCdcRecordsRequest {
             acknowledged: Some(pb::OpId { term: 1, index: 2 }),
             need_schemas: true,
@@ -307,7 +306,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_poll_waits_for_a_record() {
-        let (log, mut client, _up) = served(5).await;
+        let (log, mut client, _shutdown) = start_server(5).await;
         let poll = client.get_cdc_records(after(5));
         let write = async {
             while log.written.receiver_count() == 0 {
@@ -317,14 +316,14 @@ mod tests {
         };
         let (page, ()) = tokio::join!(poll, write);
         assert_eq!(page.unwrap().into_inner().records, [record(6)]);
-        let at_once = pb::GetCdcRecordsRequest { wait_ms: 0, ..after(6) };
-        let page = client.get_cdc_records(at_once).await.unwrap().into_inner();
+        let no_wait = pb::GetCdcRecordsRequest { wait_ms: 0, ..after(6) };
+        let page = client.get_cdc_records(no_wait).await.unwrap().into_inner();
         assert_eq!((page.records.len(), page.upto), (0, Some(pb::OpId { term: 1, index: 6 })));
     }
 
     #[tokio::test]
     async fn a_newer_poll_of_a_reader_ends_the_older() {
-        let (log, client, _up) = served(5).await;
+        let (log, client, _shutdown) = start_server(5).await;
         let (mut older, mut other, mut newer) = (client.clone(), client.clone(), client);
         let polling = |readers: usize| {
             let log = log.clone();
@@ -341,9 +340,9 @@ mod tests {
         };
         let (first, another, newest) = tokio::join!(
             async {
-                let ended = older.get_cdc_records(after(5)).await;
+                let result = older.get_cdc_records(after(5)).await;
                 log.written.send_replace(6);
-                ended
+                result
             },
             other.get_cdc_records(another),
             newest
@@ -354,16 +353,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_cannot_be_served_is_said_by_its_status() {
-        let (_log, mut client, _up) = served(5).await;
-        let gone = client.get_cdc_records(after(2)).await.unwrap_err();
-        assert_eq!(gone.code(), Code::OutOfRange);
-        assert!(gone.message().contains("1.2") && gone.message().contains("1.3"), "{gone}");
-        let elsewhere = pb::GetCdcRecordsRequest { tablet: "t9".to_owned(), ..after(5) };
-        assert_eq!(client.get_cdc_records(elsewhere).await.unwrap_err().code(), Code::NotFound);
+    async fn errors_map_to_status_codes() {
+        let (_log, mut client, _shutdown) = start_server(5).await;
+        let trimmed = client.get_cdc_records(after(2)).await.unwrap_err();
+        assert_eq!(trimmed.code(), Code::OutOfRange);
+        assert!(trimmed.message().contains("1.2") && trimmed.message().contains("1.3"), "{trimmed}");
+        let unknown_tablet = pb::GetCdcRecordsRequest { tablet: "t9".to_owned(), ..after(5) };
+        assert_eq!(client.get_cdc_records(unknown_tablet).await.unwrap_err().code(), Code::NotFound);
         for reader in [String::new(), "r".repeat(CDC_READER_BYTES_MAX + 1)] {
-            let nobody = pb::GetCdcRecordsRequest { reader, ..after(5) };
-            assert_eq!(client.get_cdc_records(nobody).await.unwrap_err().code(), Code::InvalidArgument);
+            let invalid_reader = pb::GetCdcRecordsRequest { reader, ..after(5) };
+            assert_eq!(client.get_cdc_records(invalid_reader).await.unwrap_err().code(), Code::InvalidArgument);
         }
         let transactions = vec![pb::SourceTransactionId::default(); CHECK_TRANSACTIONS_MAX + 1];
         let many = pb::CheckTransactionsRequest { tablet: "t1".to_owned(), transactions };
@@ -372,23 +371,23 @@ mod tests {
 
     #[tokio::test]
     async fn transactions_are_checked_at_a_position() {
-        let (_log, mut client, _up) = served(5).await;
+        let (_log, mut client, _shutdown) = start_server(5).await;
         let transaction = pb::SourceTransactionId { id: "x1".into(), incarnation: 2 };
         let request = pb::CheckTransactionsRequest { tablet: "t1".to_owned(), transactions: vec![transaction.clone()] };
-        let answer = client.check_transactions(request).await.unwrap().into_inner();
-        assert_eq!(answer.not_running, [transaction]);
-        assert_eq!(answer.as_of, Some(pb::OpId { term: 1, index: 5 }));
+        let response = client.check_transactions(request).await.unwrap().into_inner();
+        assert_eq!(response.not_running, [transaction]);
+        assert_eq!(response.as_of, Some(pb::OpId { term: 1, index: 5 }));
     }
 
     #[tokio::test]
-    async fn a_server_that_is_shut_down_lets_its_calls_end() {
-        let (log, mut client, up) = served(5).await;
+    async fn shutdown_lets_calls_in_progress_finish() {
+        let (log, mut client, shutdown_sender) = start_server(5).await;
         let poll = client.get_cdc_records(after(5));
         let shut_down = async {
             while log.written.receiver_count() == 0 {
                 tokio::task::yield_now().await;
             }
-            drop(up);
+            drop(shutdown_sender);
             tokio::task::yield_now().await;
             log.written.send_replace(6);
         };
@@ -398,11 +397,11 @@ mod tests {
     }
 
     #[test]
-    fn an_ended_poll_leaves_nothing_behind() {
+    fn a_finished_poll_is_unregistered() {
         let polls = Polls::default();
         let (first, mut first_ends) = polls.begin("t1", "replica-1").unwrap();
         let (second, _second_ends) = polls.begin("t1", "replica-1").unwrap();
-        assert!(first_ends.try_recv().is_err_and(|ended| ended == oneshot::error::TryRecvError::Closed));
+        assert!(first_ends.try_recv().is_err_and(|error| error == oneshot::error::TryRecvError::Closed));
         drop(first);
         assert_eq!(polls.lock().newest.len(), 1, "the older one does not remove the newer");
         drop(second);

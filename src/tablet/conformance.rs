@@ -1,6 +1,6 @@
-//! The suite that every tablet passes, whatever engine it is and however it is reached.
+//! The test suite that every tablet must pass, regardless of its engine and transport.
 //!
-//! An engine's tests say `tablet_conformance!(open)`, where `open` makes a [`Rig`]; each rule becomes a test of its own.
+//! An engine's tests invoke `tablet_conformance!(open)`, where `open` creates a [`Rig`]. Each rule becomes a separate test.
 
 mod copying;
 mod deciding;
@@ -22,7 +22,7 @@ use super::{
 };
 use crate::limits::PAGE_BYTES;
 use crate::record::{
-    BranchId, Cell, Column, DroppedChunks, Epoch, HybridTime, Key, LogPosition, OpId, ReplicaTabletId, Row, Seen,
+    BranchId, Cell, Column, DroppedChunks, Epoch, HybridTime, Key, LogPosition, OpId, ReplicaTabletId, Row, XidSnapshot,
     SourceTabletId, TableId, TableSchema, TransactionId, Write, WriteOp,
 };
 use std::sync::Arc;
@@ -31,18 +31,18 @@ use std::thread::JoinHandle;
 /// A running tablet and the threads that serve it.
 pub type Running = (Arc<dyn TabletLeader>, Vec<JoinHandle<()>>);
 
-/// A tablet under test, which can be started again from what it keeps.
+/// A tablet under test, which can be restarted from its storage.
 pub struct Rig {
     running: Option<Running>,
     open: Box<dyn Fn() -> Running>,
-    /// What the snapshots of copies see.
-    seen: Seen,
+    /// The transactions that the snapshots of copies include.
+    seen: XidSnapshot,
 }
 
 impl Rig {
-    /// A tablet that `open` starts, now and after each stop.
+    /// Creates a rig whose tablet is started by `open`, now and on each restart.
     pub fn new(open: impl Fn() -> Running + 'static) -> Self {
-        Self { running: Some(open()), open: Box::new(open), seen: Seen::default() }
+        Self { running: Some(open()), open: Box::new(open), seen: XidSnapshot::default() }
     }
 
     fn tablet(&self) -> &dyn TabletLeader {
@@ -56,7 +56,7 @@ impl Rig {
         self.running = Some((self.open)());
     }
 
-    /// Starts it again, for its owner to go on.
+    /// Restarts the tablet and announces the same owner again.
     async fn resume(&mut self) {
         self.restart();
         self.tablet().announce("log", ReplicaTabletId(1), OWNER).await.unwrap();
@@ -101,7 +101,7 @@ fn truncate(index: u64) -> Write {
     Write { at: at(index), table: TABLE, key: Key::default(), op: WriteOp::Truncate }
 }
 
-/// A write that leaves the value as it was.
+/// A write that leaves the value unchanged.
 fn unchanged(index: u64, name: &str, fill_from: Option<&str>) -> Write {
     let row = Row { schema_version: 1, cells: vec![text(name), Cell::Unchanged] };
     write(index, name, WriteOp::Put { row, fill_from: fill_from.map(key), is_insert: false })
@@ -117,8 +117,8 @@ fn schema() -> TableSchema {
     }
 }
 
-/// What the server calls the transaction of a branch.
-fn number(opened: u64) -> u32 {
+/// Returns the source server's XID for a branch's transaction.
+fn xid_of(opened: u64) -> u32 {
     opened as u32
 }
 
@@ -126,7 +126,7 @@ fn branch(stream: SourceTabletId, opened: u64) -> BranchId {
     BranchId { stream, opened: at(opened) }
 }
 
-/// A batch of one stream: it follows `follows` and ends with its last write.
+/// Returns a batch of one stream that starts after `follows` and ends with its last write.
 fn batch(stream: SourceTabletId, follows: u64, branches: Vec<(u64, Vec<Write>)>) -> ProvisionalBatch {
     let upto = branches.iter().flat_map(|(_, writes)| writes).map(|write| write.at).max().unwrap_or(at(follows));
     ProvisionalBatch {
@@ -140,7 +140,7 @@ fn batch(stream: SourceTabletId, follows: u64, branches: Vec<(u64, Vec<Write>)>)
             .into_iter()
             .map(|(opened, writes)| BranchWrites {
                 branch: branch(stream, opened),
-                number: number(opened),
+                xid: xid_of(opened),
                 writes,
                 adopt: None,
             })
@@ -197,7 +197,7 @@ impl Rig {
         self.tablet().apply(decisions(follows, through, work)).await.unwrap();
     }
 
-    /// Commits these branches at a position, and at ten times that as the time, where a key has one writer.
+    /// Commits the branches at a position, with ten times the position as the commit time and one writer per key.
     async fn commit(&self, position: u64, branches: Vec<BranchId>) {
         let decided = vec![commit(position, position * 10, branches)];
         let decided = ApplyBatch { one_writer: true, ..decisions(position - 1, position, decided) };
@@ -211,17 +211,17 @@ impl Rig {
         self.decide(position - 1, vec![commit(position, time, vec![branch(stream, opened)])]).await;
     }
 
-    /// Key and value of every row shown.
+    /// Returns the key and value of every visible row.
     async fn rows(&self, position: u64, time: u64) -> Vec<(String, String)> {
         let page = self.tablet().read(request(position, time)).await.unwrap();
         assert_eq!(page.more_after, None);
-        page.rows.iter().map(|row| shown(row.row.as_ref().unwrap())).collect()
+        page.rows.iter().map(|row| key_and_value(row.row.as_ref().unwrap())).collect()
     }
 
     async fn history(&self, position: u64) -> Vec<(u64, String)> {
         let request = ReadRequest { history: true, ..request(position, LATEST) };
         let page = self.tablet().read(request).await.unwrap();
-        let value = |row: Option<&Row>| row.map_or("gone".into(), |row| shown(row).1);
+        let value = |row: Option<&Row>| row.map_or("gone".into(), |row| key_and_value(row).1);
         page.rows.iter().map(|row| (row.time.to_u64(), value(row.row.as_ref()))).collect()
     }
 
@@ -241,21 +241,21 @@ impl Rig {
         self.tablet().stage_chunk(chunk).await
     }
 
-    fn dropping(&self, sub_xid: Option<u32>) -> DropChunks {
+    fn drop_request(&self, sub_xid: Option<u32>) -> DropChunks {
         let dropped = DroppedChunks { connection: 1, xid: 7, sub_xid };
         DropChunks { stream: S1, owner: OWNER, puller: PULLER, dropped }
     }
 
     async fn drop_chunks(&self, sub_xid: Option<u32>) {
-        self.tablet().drop_chunks(self.dropping(sub_xid)).await.unwrap();
+        self.tablet().drop_chunks(self.drop_request(sub_xid)).await.unwrap();
     }
 
-    /// What a row that was `from` before, and kept its value, is filled with: by connection 1, behind `upto`.
+    /// Returns the value that is filled into a row whose old key was `from`, on connection 1, after position `upto`.
     async fn filled(&self, from: &str, upto: u64, rolled_back: &[u32]) -> Result<String, TabletError> {
         self.fill(7, from, upto, rolled_back).await
     }
 
-    /// As `filled`, in the transaction that its server gave this number.
+    /// Like `filled`, in the transaction with this XID.
     async fn filled_by(&self, xid: u32, from: &str, upto: u64) -> Result<String, TabletError> {
         self.fill(xid, from, upto, &[]).await
     }
@@ -274,7 +274,7 @@ impl Rig {
             from: key(from),
             row: Row { schema_version: 1, cells: vec![text("new"), Cell::Unchanged] },
         };
-        let (name, value) = shown(&self.tablet().fill(request).await?);
+        let (name, value) = key_and_value(&self.tablet().fill(request).await?);
         assert_eq!(name, "new");
         Ok(value)
     }
@@ -283,7 +283,7 @@ impl Rig {
         self.copy_after(None, stream, (base, last), rows).await.unwrap();
     }
 
-    /// As `copy`, of so many rows before.
+    /// Like `copy`, for a batch that follows the given number of rows.
     async fn copy_after(
         &self,
         follows: Option<u64>,
@@ -298,22 +298,22 @@ impl Rig {
         self.tablet().copy_rows(copy).await
     }
 
-    /// What readers see of the stream's part of the table changes at this position.
+    /// Applies a switch of the stream's table part at this position.
     async fn switch(&self, stream: SourceTabletId, position: u64, switch: TableSwitch) {
         let work = Work::TableSwitch { stream, table: schema().table, switch };
         self.decide(position - 1, vec![Decided { position: LogPosition(position), work }]).await;
     }
 
-    /// A copy that is begun, whole, and shown, at three positions in a row.
+    /// Starts a copy at `position`, sends all its rows, and makes it visible at the next position.
     async fn copied(&self, stream: SourceTabletId, position: u64, base: u64, rows: &[(&str, &str)]) {
         let (base_time, time) = (HybridTime::from_u64(base), HybridTime::from_u64(base + 1));
-        self.switch(stream, position, TableSwitch::Begun { base: base_time }).await;
+        self.switch(stream, position, TableSwitch::Started { base: base_time }).await;
         self.copy(stream, base, true, rows).await;
-        self.switch(stream, position + 1, TableSwitch::Shown { base: base_time, time }).await;
+        self.switch(stream, position + 1, TableSwitch::Visible { base: base_time, time }).await;
     }
 }
 
-fn shown(row: &Row) -> (String, String) {
+fn key_and_value(row: &Row) -> (String, String) {
     let cell = |cell: &Cell| match cell {
         Cell::Text(bytes) => String::from_utf8(bytes.to_vec()).unwrap(),
         other => format!("{other:?}"),
@@ -325,30 +325,30 @@ fn pairs(rows: &[(&str, &str)]) -> Vec<(String, String)> {
     rows.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
 }
 
-fn adopting(follows: u64, upto: u64, connection: u64, rolled_back: Vec<u32>, last_chunk: u64) -> ProvisionalBatch {
+fn adoption_batch(follows: u64, upto: u64, connection: u64, rolled_back: Vec<u32>, last_chunk: u64) -> ProvisionalBatch {
     let mut batch = batch(S1, follows, vec![(upto, vec![])]);
     batch.upto = at(upto);
     batch.branches[0].adopt = Some(Adopt { connection, xid: 7, rolled_back, last_chunk });
     batch
 }
 
-/// Makes one test of each rule. `$open` is a function that returns a [`Rig`].
+/// Generates one test per rule. `$open` is a function that returns a [`Rig`].
 macro_rules! tablet_conformance {
     ($open:expr) => {
         $crate::tablet::conformance::tablet_conformance!($open;
-            binds_to_one_log, shows_what_is_decided_at_its_position, stores_once_and_without_gaps, fences_lower_epochs,
-            applies_in_order_and_again, applies_a_large_transaction, discards_aborted_branches, lets_go_of_a_stream_that_left,
+            binds_to_one_log, writes_are_visible_from_their_decision, stores_once_and_without_gaps, fences_lower_epochs,
+            applies_in_order_and_idempotently, applies_a_large_transaction, discards_aborted_branches, cleans_up_a_removed_stream,
             keeps_older_commits_as_history, resolves_writes_of_one_transaction, truncates_one_streams_rows,
-            shows_a_copy_from_its_turn_on, hides_what_left_and_shows_what_comes_back,
-            notices_copied_rows_that_it_lost, fills_cells_from_a_copy_on_its_way, fills_a_row_that_moves_while_its_table_is_copied, what_a_copy_has_does_not_count_above_it, a_copy_mends_cells_that_were_filled_from_what_was_wrong, a_copy_mends_rows_that_moved_before_it, a_copy_mends_rows_that_moved_before_it_and_changed_after, a_copy_mends_a_row_that_moved_twice, a_copy_fills_a_row_that_moved_twice, what_was_written_beside_a_copy_stays, another_streams_truncation_hides_no_copied_row, adopts_chunks,
-            drops_chunks_of_earlier_connections, drops_chunks_that_go_nowhere, fills_unchanged_cells,
+            a_copy_is_visible_from_its_switch, hides_a_table_until_it_is_copied_again,
+            detects_lost_copied_rows, fills_cells_from_a_copy_in_progress, fills_a_row_that_moves_while_its_table_is_copied, ignores_writes_that_the_copy_includes, a_copy_repairs_wrongly_filled_cells, a_copy_repairs_rows_that_moved_before_it, a_copy_repairs_rows_that_moved_before_it_and_changed_after, a_copy_repairs_a_row_that_moved_twice, a_copy_fills_a_row_that_moved_twice, writes_during_a_copy_survive_the_next_copy, another_streams_truncation_hides_no_copied_row, adopts_chunks,
+            drops_chunks_of_earlier_connections, drops_chunks_that_will_not_be_adopted, fills_unchanged_cells,
             fills_a_row_from_the_key_it_had, reports_conflicts, reads_wait_for_the_log, reads_long_chains, reads_the_safe_point_for_as_long_as_it_is_the_newest, refuses_malformed_batches, collects_old_versions,
-            forgets_truncations, lets_a_key_have_one_writer, deletes_beside_copies_bring_nothing_back,
+            garbage_collects_truncations, lets_a_key_have_one_writer, rows_deleted_during_copies_do_not_reappear,
             a_copy_keeps_rows_that_moved_here_before_it, a_copy_keeps_rows_that_moved_here_in_a_transaction_that_it_has,
-            a_row_that_was_put_anew_stays_when_the_next_copy_has_it, a_copy_may_be_whole_before_its_table_is_hidden,
-            the_next_copy_may_be_whole_before_its_beginning_is_heard, what_is_hidden_takes_no_key,
-            readers_beside_a_copy_see_no_later_write, the_last_write_counts_beside_a_copy,
-            a_turn_that_is_told_again_forgets_nothing);
+            a_reinserted_row_survives_the_next_copy, a_copy_may_complete_before_its_table_is_hidden,
+            the_next_copy_may_complete_before_its_start_is_received, hidden_writes_do_not_conflict_with_other_streams,
+            readers_during_a_copy_see_no_later_write, the_last_write_wins_during_a_copy,
+            a_resent_switch_discards_nothing);
     };
     ($open:expr; $($rule:ident),*) => {
         $(#[tokio::test]

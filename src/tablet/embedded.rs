@@ -1,15 +1,15 @@
-//! The durable engine: tablets over one LSM store (fjall 3), in one folder.
+//! The durable engine: tablets on one LSM store (fjall 3), in one directory.
 //!
-//! All tablets of a folder share one journal, so one durability barrier covers a group of calls on all of them.
+//! All tablets in a directory share one journal, so one sync covers a group of calls on all of them.
 
 use super::TabletError;
 use super::engine::{Engine, TabletOptions, Worker, start};
-use super::pieces::{Pieces, Sizes};
+use super::fragments::{FragmentedStore, FragmentSizes};
 use super::store::{Read, Scanned, Space, Store, StoreBatch, StoreFailed};
 use crate::limits::{
-    OWNER_WAIT_MS, ROOM_BUSY_BYTES, ROOM_BYTES, STORE_CACHE_BYTES, STORE_JOURNAL_BYTES, STORE_MEMTABLE_BYTES_MAX,
+    OWNER_WAIT_MS, RECLAIM_BUSY_BYTES, RECLAIM_BYTES, STORE_CACHE_BYTES, STORE_JOURNAL_BYTES, STORE_MEMTABLE_BYTES_MAX,
     STORE_MEMTABLE_BYTES_MIN, STORE_MEMTABLES_BYTES, STORE_MERGED_AT_FILES, STORE_UNMERGED_FILES_MAX,
-    STORE_UNWRITTEN_BYTES_MAX, VALUE_BYTES_WHOLE, VALUE_PIECE_BYTES,
+    STORE_UNWRITTEN_BYTES_MAX, VALUE_UNSPLIT_BYTES_MAX, VALUE_FRAGMENT_BYTES,
 };
 use fjall::compaction::Leveled;
 use fjall::config::FilterPolicy;
@@ -20,39 +20,38 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-/// How often a write that waits for table files looks again: short beside the writing of one.
-const UNWRITTEN_CHECKED_EVERY: Duration = Duration::from_millis(2);
+/// How often a write that waits for table files polls. Short compared to the time it takes to write one.
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-const SIZES: Sizes = Sizes { large: VALUE_BYTES_WHOLE, piece: VALUE_PIECE_BYTES };
+const FRAGMENT_SIZES: FragmentSizes = FragmentSizes { large: VALUE_UNSPLIT_BYTES_MAX, fragment: VALUE_FRAGMENT_BYTES };
 
-/// How often a folder that somebody holds is asked for again.
-const LOCK_ASKED_AGAIN_AFTER: Duration = Duration::from_millis(20);
+/// How often to retry a directory that another process has locked.
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What is smaller than a load by this goes through the journal: a table file takes several barriers, and many small tables
-/// may be copied.
-const SMALL_LOADS: usize = 16;
+/// Loads smaller than `load_bytes` divided by this go through the journal: a table file takes several syncs, and many small tables may be copied.
+const SMALL_LOAD_DIVISOR: usize = 16;
 
-/// Bytes by which a folder is asked whether it takes anything: more than the last free blocks of a full disk.
+/// The size of the file that tests whether a directory is writable. Larger than the last free blocks of a full disk.
 const PROBE_BYTES: usize = 1 << 20;
 
-/// One tablet's part of the folder.
+/// One tablet's keyspaces in the directory.
 #[derive(Clone)]
 pub struct LsmStore {
-    folder: Arc<Path>,
+    directory: Arc<Path>,
     database: Database,
     undecided: Keyspace,
     versions: Keyspace,
     wal: Keyspace,
-    /// Bytes of all tablets of the folder in memory above which a write waits.
-    unwritten_bytes_max: u64,
-    /// Bytes of copied rows that make a table file.
+    /// The limit on unflushed bytes, summed over all tablets in the directory, above which a write waits.
+    unflushed_bytes_max: u64,
+    /// How many bytes of copied rows make one table file.
     load_bytes: usize,
-    /// Bytes that were written to the folder since it was opened, and when this tablet last looked for room.
+    /// Bytes written to the directory since it was opened, and that count when this tablet last checked for reclaimable space.
     written_bytes: Arc<AtomicU64>,
-    written_before: Arc<AtomicU64>,
+    written_at_last_check: Arc<AtomicU64>,
 }
 
-/// A frozen state of one tablet's part.
+/// A snapshot of one tablet's keyspaces.
 pub struct LsmView {
     snapshot: fjall::Snapshot,
     store: LsmStore,
@@ -64,24 +63,23 @@ fn failed(what: &str) -> impl FnOnce(fjall::Error) -> StoreFailed + '_ {
 
 impl LsmStore {
     fn open(
-        folder: &Arc<Path>,
+        directory: &Arc<Path>,
         database: &Database,
-        (place, name): (usize, &str),
+        (index, name): (usize, &str),
         memtable_bytes: u64,
-        unwritten_bytes_max: u64,
+        unflushed_bytes_max: u64,
         written_bytes: &Arc<AtomicU64>,
     ) -> Result<Self, StoreFailed> {
         let name_of = |space: &str| format!("{name}.{space}");
         let space = |space: &str| {
-            let options = || keyspace_options(place, memtable_bytes);
+            let options = || keyspace_options(index, memtable_bytes);
             database.keyspace(&name_of(space), options).map_err(failed("cannot open a keyspace"))
         };
-        // The store takes a keyspace whose marker file is gone for one that was never finished, and removes it: then the
-        // others hold what a tablet without it cannot. Where a crash cut their creation off, they hold nothing.
-        let (there, missing): (Vec<_>, Vec<_>) =
+        // fjall treats a keyspace without its marker file as incompletely created and removes it, which leaves the other keyspaces inconsistent. If a crash really interrupted their creation, they are all empty.
+        let (existing, missing): (Vec<_>, Vec<_>) =
             SPACE_NAMES.iter().partition(|space| database.keyspace_exists(&name_of(space)));
-        for held in there {
-            if !missing.is_empty() && !space(held)?.is_empty().map_err(failed("cannot read"))? {
+        for present in existing {
+            if !missing.is_empty() && !space(present)?.is_empty().map_err(failed("cannot read"))? {
                 return Err(StoreFailed(format!(
                     "tablet {name} has lost its keyspaces {missing:?}: the folder is damaged; bring it back, or set up the \
                      replica again from a new copy"
@@ -89,57 +87,51 @@ impl LsmStore {
             }
         }
         let [undecided, versions, wal] = SPACE_NAMES.map(space);
-        let (folder, database) = (Arc::clone(folder), database.clone());
+        let (directory, database) = (Arc::clone(directory), database.clone());
         let load_bytes = usize::try_from(memtable_bytes).unwrap_or(usize::MAX);
         Ok(Self {
-            folder,
+            directory,
             database,
             undecided: undecided?,
             versions: versions?,
             wal: wal?,
-            unwritten_bytes_max,
+            unflushed_bytes_max,
             load_bytes,
             written_bytes: Arc::clone(written_bytes),
-            written_before: Arc::default(),
+            written_at_last_check: Arc::default(),
         })
     }
 
-    /// The store's one worker seals what is full, writes it to table files and merges these, one after another; a write
-    /// does not wait for it, so whoever writes for long must. The tablets' worker is a thread of its own and may sleep.
+    /// Waits until few enough bytes are unflushed. fjall's single worker seals full memtables, flushes them to table files and compacts those, one task at a time. Writes do not wait for it, so a sustained writer must. The tablets' worker has its own thread and may sleep.
     fn wait_for_table_files(&self) -> Result<(), StoreFailed> {
-        while self.database.write_buffer_size() > self.unwritten_bytes_max {
-            self.seal_where_nothing_is()?;
+        while self.database.write_buffer_size() > self.unflushed_bytes_max {
+            self.ensure_sealed_memtable()?;
             self.wait_for_worker()?;
         }
         Ok(())
     }
 
-    /// The store seals a part that is full when something is written to it, and only then. Where too much is in memory and nothing
-    /// sealed, a write could wait for ever: for a part that a crash left full, for those of a tablet that is not served any more,
-    /// or for many that are nearly full, because each keeps the bound that it was made with. So the largest is sealed.
-    fn seal_where_nothing_is(&self) -> Result<(), StoreFailed> {
+    /// Seals the largest memtable if none is sealed. fjall seals a full memtable only when it is written to, so with too much in memory and nothing sealed, a write could wait forever: for a memtable that a crash left full, for those of a tablet that is no longer served, or for many nearly full ones (each keeps the size limit that it was created with).
+    fn ensure_sealed_memtable(&self) -> Result<(), StoreFailed> {
         let names = self.database.list_keyspace_names();
         let opened = names.iter().map(|name| self.database.keyspace(name, KeyspaceCreateOptions::default));
-        let spaces = opened.collect::<Result<Vec<_>, _>>().map_err(self.broken("cannot write table files"))?;
+        let spaces = opened.collect::<Result<Vec<_>, _>>().map_err(self.storage_error("cannot write table files"))?;
         let in_memory = |space: &&Keyspace| space.tree.active_memtable().size();
         if spaces.iter().all(|space| space.sealed_memtable_count() == 0)
             && let Some(largest) = spaces.iter().max_by_key(in_memory)
         {
-            largest.rotate_memtable().map_err(self.broken("cannot write table files"))?;
+            largest.rotate_memtable().map_err(self.storage_error("cannot write table files"))?;
         }
         Ok(())
     }
 
-    /// The store merges once for each new table file, and leaves the rest for the next one. Where that is too little, files pile up
-    /// until it lets nothing in; then no next one comes, and it would stand still for ever. So it is asked for more merges, by an
-    /// ingestion of nothing, which leaves an empty file until the next start. (To merge here, beside its worker, is no way out: two
-    /// merges at once may lose sight of newer rows.)
-    fn merge_what_piled_up(&self, space: &Keyspace) -> Result<(), StoreFailed> {
+    /// Compacts until few enough level-0 files remain. fjall compacts once per new table file and leaves the rest for the next one. If that is not enough, files accumulate until it blocks writes; then no new file arrives, and it would stall forever. An empty ingestion triggers another compaction, at the cost of an empty file until the next restart. (Compacting here, concurrently with its worker, is not an option: two concurrent compactions may lose newer rows.)
+    fn compact_backlog(&self, space: &Keyspace) -> Result<(), StoreFailed> {
         while space.l0_table_count() >= STORE_UNMERGED_FILES_MAX {
-            let merged = self.database.compactions_completed();
-            let asked = space.start_ingestion().and_then(|nothing| nothing.finish());
-            asked.map_err(self.broken("cannot merge table files"))?;
-            while self.database.compactions_completed() == merged {
+            let compactions = self.database.compactions_completed();
+            let requested = space.start_ingestion().and_then(|empty| empty.finish());
+            requested.map_err(self.storage_error("cannot merge table files"))?;
+            while self.database.compactions_completed() == compactions {
                 self.wait_for_worker()?;
             }
         }
@@ -147,35 +139,34 @@ impl LsmStore {
     }
 
     fn wait_for_worker(&self) -> Result<(), StoreFailed> {
-        std::thread::sleep(UNWRITTEN_CHECKED_EVERY);
-        // Says so when that worker has failed, and will write nothing any more.
-        self.database.persist(PersistMode::Buffer).map_err(self.broken("cannot write table files"))
+        std::thread::sleep(FLUSH_POLL_INTERVAL);
+        // This fails if fjall's worker has failed and will write nothing more.
+        self.database.persist(PersistMode::Buffer).map_err(self.storage_error("cannot write table files"))
     }
 
-    /// Says which folder, and why. After its own worker has failed the store only says that it did: then the folder itself
-    /// is asked whether it takes anything, because a full disk is the likeliest reason.
-    fn broken<'a>(&'a self, what: &'a str) -> impl FnOnce(fjall::Error) -> StoreFailed + 'a {
+    /// Returns an error mapper that adds the directory and the cause. After its worker has failed, fjall reports no cause, so the directory is probed with a write: a full disk is the most likely reason.
+    fn storage_error<'a>(&'a self, what: &'a str) -> impl FnOnce(fjall::Error) -> StoreFailed + 'a {
         move |error| {
-            let folder = self.folder.display();
+            let directory = self.directory.display();
             let reason = match &error {
-                fjall::Error::Poisoned => probe(&self.folder).err().map_or_else(
+                fjall::Error::Poisoned => probe(&self.directory).err().map_or_else(
                     || "the store's worker failed, and said why in the log".to_owned(),
                     |reason| reason.to_string(),
                 ),
                 _ => error.to_string(),
             };
-            StoreFailed(format!("{folder}: {what}: {reason}"))
+            StoreFailed(format!("{directory}: {what}: {reason}"))
         }
     }
 
-    /// Whether much of a part was deleted, or may have been.
-    fn wants_room(&self, space: &Keyspace) -> bool {
+    /// Whether much of a keyspace has been deleted, or may have been.
+    fn may_have_garbage(&self, space: &Keyspace) -> bool {
         let bytes = space.disk_space();
-        ROOM_BYTES.contains(&bytes) && (space.tree.active_memtable().size() >= bytes / 4 || Self::is_deleted(space))
+        RECLAIM_BYTES.contains(&bytes) && (space.tree.active_memtable().size() >= bytes / 4 || Self::has_many_tombstones(space))
     }
 
-    /// Whether a quarter of what its files hold is of deleted keys: each has an entry more.
-    fn is_deleted(space: &Keyspace) -> bool {
+    /// Whether a quarter of the data in the keyspace's files belongs to deleted keys, each of which also has a tombstone.
+    fn has_many_tombstones(space: &Keyspace) -> bool {
         space.tree.tombstone_count() * 8 >= space.approximate_len() as u64
     }
 
@@ -192,11 +183,11 @@ impl LsmStore {
     }
 }
 
-/// Whether a folder takes a file.
-fn probe(folder: &Path) -> std::io::Result<()> {
-    let probe = folder.join("probe");
+/// Checks that a file can be written to the directory.
+fn probe(directory: &Path) -> std::io::Result<()> {
+    let probe = directory.join("probe");
     let written = std::fs::write(&probe, [0; PROBE_BYTES]);
-    // What is left of it is empty, and written over by the next.
+    // If this fails, the next probe overwrites the leftover file.
     let _ = std::fs::remove_file(&probe);
     written
 }
@@ -237,11 +228,10 @@ impl Store for LsmStore {
     }
 
     fn write(&self, mut batch: StoreBatch) -> Result<(), StoreFailed> {
-        self.spaces().into_iter().try_for_each(|space| self.merge_what_piled_up(space))?;
+        self.spaces().into_iter().try_for_each(|space| self.compact_backlog(space))?;
         self.written_bytes.fetch_add(batch.bytes as u64, Relaxed);
-        // Neighbours one after another: each finds its place, and is later written to a table file, in what the processor still
-        // has at hand. That is a quarter of the store's time. Of two changes of one key the later still comes later.
-        batch.changes.sort_by(|(space, key, _), (other, than, _)| (space, key).cmp(&(other, than)));
+        // Sorting improves CPU cache locality, both for the inserts and for the later flush, which saves a quarter of the store's time. The sort is stable, so two changes of one key keep their order.
+        batch.changes.sort_by(|(space, key, _), (other, other_key, _)| (space, key).cmp(&(other, other_key)));
         let mut writes = fjall::OwnedWriteBatch::with_capacity(self.database.clone(), batch.changes.len());
         for (space, key, value) in batch.changes {
             match value {
@@ -249,11 +239,11 @@ impl Store for LsmStore {
                 None => writes.remove(self.space(space), key),
             }
         }
-        writes.commit().map_err(self.broken("cannot write"))?;
+        writes.commit().map_err(self.storage_error("cannot write"))?;
         self.wait_for_table_files()
     }
 
-    /// Half as many as the newest writes of one kind take.
+    /// Half the size of one memtable.
     fn run_bytes_in_memory(&self) -> usize {
         self.load_bytes / 2
     }
@@ -262,125 +252,120 @@ impl Store for LsmStore {
         self.load_bytes
     }
 
-    /// As table files, beside the journal: less than half of the processor's time, and half of the disk's.
+    /// Writes table files directly, bypassing the journal. This takes less than half the CPU time and half the disk I/O.
     fn load(&self, space: Space, entries: &[(&[u8], &[u8])]) -> Result<(), StoreFailed> {
         let bytes: usize = entries.iter().map(|(key, value)| key.len() + value.len()).sum();
-        if bytes < self.load_bytes / SMALL_LOADS {
+        if bytes < self.load_bytes / SMALL_LOAD_DIVISOR {
             return self.write(StoreBatch::of(space, entries));
         }
         let keyspace = self.space(space);
-        // The store writes what is in memory to a table file first, but counts it as unwritten for ever unless its worker
-        // does. And it does not wait for that worker to merge files, as its other writes do.
-        keyspace.rotate_memtable().map_err(self.broken("cannot write"))?;
+        // An ingestion flushes the memtable first, but fjall counts those bytes as unflushed forever unless its worker does the flush. Unlike other writes, an ingestion also does not wait for that worker's compactions.
+        keyspace.rotate_memtable().map_err(self.storage_error("cannot write"))?;
         while keyspace.sealed_memtable_count() > 0 {
             self.wait_for_worker()?;
         }
-        self.merge_what_piled_up(keyspace)?;
-        let mut ingestion = keyspace.start_ingestion().map_err(self.broken("cannot write table files"))?;
+        self.compact_backlog(keyspace)?;
+        let mut ingestion = keyspace.start_ingestion().map_err(self.storage_error("cannot write table files"))?;
         for (key, value) in entries {
-            ingestion.write(*key, *value).map_err(self.broken("cannot write table files"))?;
+            ingestion.write(*key, *value).map_err(self.storage_error("cannot write table files"))?;
         }
-        ingestion.finish().map_err(self.broken("cannot write table files"))
+        ingestion.finish().map_err(self.storage_error("cannot write table files"))
     }
 
     fn sync(&self) -> Result<(), StoreFailed> {
-        self.database.persist(PersistMode::SyncData).map_err(self.broken("the durability barrier failed"))
+        self.database.persist(PersistMode::SyncData).map_err(self.storage_error("the durability barrier failed"))
     }
 
-    fn give_room_back(&self) -> Result<(), StoreFailed> {
-        let written = self.written_bytes.load(Relaxed);
-        if written - self.written_before.swap(written, Relaxed) > ROOM_BUSY_BYTES {
+    fn reclaim_space(&self) -> Result<(), StoreFailed> {
+        let total_written = self.written_bytes.load(Relaxed);
+        if total_written - self.written_at_last_check.swap(total_written, Relaxed) > RECLAIM_BUSY_BYTES {
             return Ok(());
         }
-        let spaces: Vec<_> = self.spaces().into_iter().filter(|space| self.wants_room(space)).collect();
+        let spaces: Vec<_> = self.spaces().into_iter().filter(|space| self.may_have_garbage(space)).collect();
         if spaces.is_empty() {
             return Ok(());
         }
-        // What was deleted counts once it is in a file. The journal can go then, too, and the store forgets who read before.
+        // Tombstones are counted only once they are in a file. Flushing also lets fjall delete the journal and release old read snapshots.
         for space in self.spaces() {
-            space.rotate_memtable().map_err(self.broken("cannot write table files"))?;
+            space.rotate_memtable().map_err(self.storage_error("cannot write table files"))?;
         }
         while self.spaces().iter().any(|space| space.sealed_memtable_count() > 0) {
             self.wait_for_worker()?;
         }
-        // Nothing else of a part is merged meanwhile, and what is written to it stays in memory.
-        let mut deleted = spaces.into_iter().filter(|space| Self::is_deleted(space));
-        deleted.try_for_each(|space| space.major_compact().map_err(self.broken("cannot merge table files")))
+        // No other compaction runs on the keyspace meanwhile, and writes to it stay in memory.
+        let mut deleted = spaces.into_iter().filter(|space| Self::has_many_tombstones(space));
+        deleted.try_for_each(|space| space.major_compact().map_err(self.storage_error("cannot merge table files")))
     }
 
-    /// Of its table files; what only the shared journal holds is not any one tablet's.
+    /// The size of the tablet's table files. Data that is only in the shared journal is not attributed to any tablet.
     fn bytes(&self) -> u64 {
         self.spaces().iter().map(|space| space.disk_space()).sum()
     }
 }
 
-/// Tablets of a folder.
-pub type Engines = Vec<Engine<Pieces<LsmStore>>>;
+/// The tablets of one directory.
+pub type Engines = Vec<Engine<FragmentedStore<LsmStore>>>;
 
-/// Opens the tablets of these names in a folder, creating what is missing, and hands out the workers that the caller
-/// runs on threads of their own. The folder is free again once the engines are dropped and the workers have ended.
+/// Opens the named tablets in a directory, creating whatever is missing. Also returns the workers, which the caller runs on dedicated threads. The directory is unlocked once the engines are dropped and the workers have exited.
 ///
 /// # Errors
-/// [`TabletError::Poisoned`] when the folder cannot be opened or holds what cannot be read.
-pub fn open(folder: &Path, names: &[&str], options: TabletOptions) -> Result<(Engines, Vec<Worker>), TabletError> {
-    let at = |error: StoreFailed| TabletError::Poisoned(format!("{}: {error}", folder.display()));
-    let database = open_database(folder).map_err(at)?;
+/// [`TabletError::Poisoned`] if the directory cannot be opened or contains unreadable data.
+pub fn open(directory: &Path, names: &[&str], options: TabletOptions) -> Result<(Engines, Vec<Worker>), TabletError> {
+    let with_path = |error: StoreFailed| TabletError::Poisoned(format!("{}: {error}", directory.display()));
+    let database = open_database(directory).map_err(with_path)?;
     let memtable_bytes = memtable_bytes(names.len());
-    // Above what all may gather before any of them is full.
-    let gathered = SPACE_NAMES.len() as u64 * names.len() as u64 * memtable_bytes;
-    let unwritten_bytes_max = STORE_UNWRITTEN_BYTES_MAX.max(gathered);
-    let (shared, written_bytes): (Arc<Path>, _) = (folder.into(), Arc::default());
-    let store = |(place, name): (usize, &&str)| {
+    // The limit must not be less than what all memtables can hold before any of them is full.
+    let memtables_bytes = SPACE_NAMES.len() as u64 * names.len() as u64 * memtable_bytes;
+    let unflushed_bytes_max = STORE_UNWRITTEN_BYTES_MAX.max(memtables_bytes);
+    let (shared, written_bytes): (Arc<Path>, _) = (directory.into(), Arc::default());
+    let store = |(index, name): (usize, &&str)| {
         let store =
-            LsmStore::open(&shared, &database, (place, name), memtable_bytes, unwritten_bytes_max, &written_bytes)?;
-        Ok(((*name).to_owned(), Pieces::open(store, SIZES)?))
+            LsmStore::open(&shared, &database, (index, name), memtable_bytes, unflushed_bytes_max, &written_bytes)?;
+        Ok(((*name).to_owned(), FragmentedStore::open(store, FRAGMENT_SIZES)?))
     };
-    let stores = names.iter().enumerate().map(store).collect::<Result<Vec<_>, _>>().map_err(at)?;
+    let stores = names.iter().enumerate().map(store).collect::<Result<Vec<_>, _>>().map_err(with_path)?;
     start(stores, options)
 }
 
-/// Kinds of data of a tablet, each with newest writes of its own.
+/// The names of a tablet's keyspaces, each of which has its own memtable.
 const SPACE_NAMES: [&str; 3] = ["undecided", "versions", "wal"];
 
-/// Each tablet's share of the memory for newest writes. A write stands in two of its kinds: undecided, then a version.
+/// Returns each tablet's share of the memtable budget. A write occupies two keyspaces: first as a provisional record, then as a version.
 pub(crate) fn memtable_bytes(tablets: usize) -> u64 {
     (STORE_MEMTABLES_BYTES / (2 * tablets.max(1) as u64)).clamp(STORE_MEMTABLE_BYTES_MIN, STORE_MEMTABLE_BYTES_MAX)
 }
 
-/// How a new part of the tablet in this place is kept in table files. One that is there keeps what it was made with.
+/// Returns the options for a new keyspace of the tablet at this index. An existing keyspace keeps the options that it was created with.
 ///
-/// Tablets fill alike. So that they are not all merged at the same time, while nobody's newest writes can go to table files,
-/// neighbours are merged at different numbers of files.
-pub(crate) fn keyspace_options(place: usize, memtable_bytes: u64) -> KeyspaceCreateOptions {
-    let merging = Leveled::default().with_l0_threshold(STORE_MERGED_AT_FILES + (place % 4) as u8);
+/// Tablets fill at similar rates, and no memtable can be flushed during a compaction. Adjacent tablets therefore compact at different file counts, so that they do not all compact at once.
+pub(crate) fn keyspace_options(index: usize, memtable_bytes: u64) -> KeyspaceCreateOptions {
+    let compaction = Leveled::default().with_l0_threshold(STORE_MERGED_AT_FILES + (index % 4) as u8);
     KeyspaceCreateOptions::default()
         .max_memtable_size(memtable_bytes)
-        .compaction_strategy(Arc::new(merging))
-        // Rows are found by the range of their versions, which no filter answers. What is asked for by its whole key is there, or
-        // is looked for while a table is copied.
+        .compaction_strategy(Arc::new(compaction))
+        // Rows are found by a range scan over their versions, which a Bloom filter cannot serve. Point lookups either find their key, or happen only while a table is being copied.
         .filter_policy(FilterPolicy::disabled())
 }
 
-/// Whether the store was being made in a folder when its process died: its first journal is there, and neither its version nor any
-/// data.
-fn was_cut_off(folder: &Path) -> bool {
-    let has_version = std::fs::metadata(folder.join("version")).is_ok_and(|file| file.len() > 0);
-    let has_data = std::fs::read_dir(folder.join("keyspaces")).is_ok_and(|mut entries| entries.next().is_some());
-    folder.join("0.jnl").exists() && !has_version && !has_data
+/// Whether a process died while creating the store in this directory: the first journal exists, but neither the version file nor any data does.
+fn is_half_created(directory: &Path) -> bool {
+    let has_version = std::fs::metadata(directory.join("version")).is_ok_and(|file| file.len() > 0);
+    let has_data = std::fs::read_dir(directory.join("keyspaces")).is_ok_and(|mut entries| entries.next().is_some());
+    directory.join("0.jnl").exists() && !has_version && !has_data
 }
 
-/// The store of a folder, with its bounds of memory.
-pub(crate) fn open_database(folder: &Path) -> Result<Database, StoreFailed> {
+/// Opens the store in a directory, with its memory limits.
+pub(crate) fn open_database(directory: &Path) -> Result<Database, StoreFailed> {
     let open = || {
-        Database::builder(folder)
-            // Every barrier is asked for by name, so a batch need not be handed to the kernel by itself.
+        Database::builder(directory)
+            // Every sync is requested explicitly, so individual batches need not be flushed to the kernel.
             .manual_journal_persist(true)
             .worker_threads(1)
             .cache_size(STORE_CACHE_BYTES)
             .max_journaling_size(STORE_JOURNAL_BYTES)
             .open()
     };
-    // The store takes some damage of its journal for a mistake of its own, and panics.
+    // fjall treats some kinds of journal corruption as internal bugs, and panics.
     let open = || {
         std::panic::catch_unwind(AssertUnwindSafe(open)).map_err(|_| {
             let what = "the store cannot read its journal: the folder is damaged; bring it back, or set up the replica again \
@@ -388,29 +373,29 @@ pub(crate) fn open_database(folder: &Path) -> Result<Database, StoreFailed> {
             StoreFailed(what.to_owned())
         })
     };
-    let patience = Instant::now() + Duration::from_millis(OWNER_WAIT_MS);
-    let mut is_begun_anew = false;
+    let deadline = Instant::now() + Duration::from_millis(OWNER_WAIT_MS);
+    let mut is_recreated = false;
     let database = loop {
         match open()? {
-            // Perhaps by an owner that is going away.
-            Err(fjall::Error::Locked) if Instant::now() < patience => std::thread::sleep(LOCK_ASKED_AGAIN_AFTER),
+            // The lock may belong to an owner that is shutting down.
+            Err(fjall::Error::Locked) if Instant::now() < deadline => std::thread::sleep(LOCK_RETRY_INTERVAL),
             Err(fjall::Error::Locked) => {
                 return Err(StoreFailed("is in use by another process; stop it, or use another folder".into()));
             }
-            // Nothing was ever stored there. Had another process been at it, the folder would be locked.
-            Err(_) if !is_begun_anew && was_cut_off(folder) => {
+            // Nothing was ever stored here. If another process were creating the store, the directory would be locked.
+            Err(_) if !is_recreated && is_half_created(directory) => {
                 for name in ["0.jnl", "version"] {
-                    std::fs::remove_file(folder.join(name)).ok();
+                    std::fs::remove_file(directory.join(name)).ok();
                 }
-                is_begun_anew = true;
+                is_recreated = true;
             }
             opened => break opened.map_err(failed("cannot open the tablets' storage"))?,
         }
     };
-    // The store makes its own folders durable, but not its own folder's name in the one above it.
-    if let Some(above) = folder.parent().filter(|above| !above.as_os_str().is_empty()) {
-        let synced = std::fs::File::open(above).and_then(|folder| folder.sync_all());
-        synced.map_err(|error| StoreFailed(format!("{}: {error}", above.display())))?;
+    // fjall syncs its own directories, but not its directory's entry in the parent directory.
+    if let Some(parent) = directory.parent().filter(|above| !above.as_os_str().is_empty()) {
+        let synced = std::fs::File::open(parent).and_then(|directory| directory.sync_all());
+        synced.map_err(|error| StoreFailed(format!("{}: {error}", parent.display())))?;
     }
     Ok(database)
 }
@@ -424,39 +409,39 @@ mod tests {
     use std::sync::Arc;
 
     fn rig() -> Rig {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         Rig::new(move || {
-            let (engines, workers) = open(folder.path(), &["r1"], TabletOptions::default()).unwrap();
+            let (engines, workers) = open(directory.path(), &["r1"], TabletOptions::default()).unwrap();
             let engine = engines.into_iter().next().unwrap();
             (Arc::new(engine), workers.into_iter().map(|worker| std::thread::spawn(|| worker.run())).collect())
         })
     }
 
     #[test]
-    fn a_folder_that_was_being_made_when_its_process_died_is_made_anew() {
+    fn a_half_created_directory_is_recreated() {
         for version in [None, Some("")] {
-            let folder = tempfile::tempdir().unwrap();
-            std::fs::create_dir(folder.path().join("keyspaces")).unwrap();
-            std::fs::write(folder.path().join("0.jnl"), vec![0; 100]).unwrap();
+            let directory = tempfile::tempdir().unwrap();
+            std::fs::create_dir(directory.path().join("keyspaces")).unwrap();
+            std::fs::write(directory.path().join("0.jnl"), vec![0; 100]).unwrap();
             if let Some(text) = version {
-                std::fs::write(folder.path().join("version"), text).unwrap();
+                std::fs::write(directory.path().join("version"), text).unwrap();
             }
-            open_database(folder.path()).unwrap();
-            // It is whole by now.
-            assert!(!was_cut_off(folder.path()));
-            open_database(folder.path()).unwrap();
+            open_database(directory.path()).unwrap();
+            // The store is fully created now.
+            assert!(!is_half_created(directory.path()));
+            open_database(directory.path()).unwrap();
         }
     }
 
     tablet_conformance!(rig);
 
     #[test]
-    fn of_two_changes_of_a_key_in_one_batch_the_later_counts() {
-        let home = tempfile::tempdir().unwrap();
-        let database = open_database(home.path()).unwrap();
-        let (folder, bytes) = (home.path().into(), STORE_MEMTABLE_BYTES_MIN);
+    fn the_last_change_of_a_key_in_a_batch_wins() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let database = open_database(temp_dir.path()).unwrap();
+        let (directory, bytes) = (temp_dir.path().into(), STORE_MEMTABLE_BYTES_MIN);
         let store =
-            LsmStore::open(&folder, &database, (0, "r1"), bytes, STORE_UNWRITTEN_BYTES_MAX, &Arc::default()).unwrap();
+            LsmStore::open(&directory, &database, (0, "r1"), bytes, STORE_UNWRITTEN_BYTES_MAX, &Arc::default()).unwrap();
         let mut batch = StoreBatch::default();
         for (key, value) in
             [("z", Some("1")), ("a", Some("2")), ("z", None), ("a", Some("3")), ("m", None), ("m", Some("4"))]
@@ -464,22 +449,22 @@ mod tests {
             batch.changes.push((Space::Versions, key.into(), value.map(Into::into)));
         }
         store.write(batch).unwrap();
-        let held = store.scan(Space::Versions, b"a", b"zz").map(|entry| entry.unwrap().1.to_vec());
-        assert_eq!(held.collect::<Vec<_>>(), [b"3", b"4"]);
+        let values = store.scan(Space::Versions, b"a", b"zz").map(|entry| entry.unwrap().1.to_vec());
+        assert_eq!(values.collect::<Vec<_>>(), [b"3", b"4"]);
     }
 
     #[test]
-    fn rows_in_no_order_do_not_pile_up_until_the_store_stands_still() {
-        let home = tempfile::tempdir().unwrap();
-        let database = open_database(home.path()).unwrap();
-        // As a folder of tens of gigabytes, a thousand times smaller.
-        let merging = || Arc::new(Leveled::default().with_table_target_size(64 << 10));
-        let small = || KeyspaceCreateOptions::default().compaction_strategy(merging());
+    fn unordered_rows_do_not_stall_the_store() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let database = open_database(temp_dir.path()).unwrap();
+        // Simulates a directory of tens of gigabytes, scaled down by a factor of a thousand.
+        let compaction = || Arc::new(Leveled::default().with_table_target_size(64 << 10));
+        let small = || KeyspaceCreateOptions::default().compaction_strategy(compaction());
         database.keyspace("r1.versions", small).unwrap();
-        let folder = home.path().into();
+        let directory = temp_dir.path().into();
         let opened = |database: &Database| {
             LsmStore::open(
-                &folder,
+                &directory,
                 database,
                 (0, "r1"),
                 STORE_MEMTABLE_BYTES_MIN,
@@ -488,8 +473,8 @@ mod tests {
             )
             .unwrap()
         };
-        let held = |store: &LsmStore| store.scan(Space::Versions, &[0], &[255; 9]).map(Result::unwrap).count();
-        let (store, (done, ended)) = (opened(&database), std::sync::mpsc::channel());
+        let count_rows = |store: &LsmStore| store.scan(Space::Versions, &[0], &[255; 9]).map(Result::unwrap).count();
+        let (store, (done, finished)) = (opened(&database), std::sync::mpsc::channel());
         std::thread::spawn(move || {
             let mut random = SmallRng::seed_from_u64(1);
             for _ in 0..300 {
@@ -500,49 +485,49 @@ mod tests {
             }
             done.send(store).unwrap();
         });
-        let store = ended.recv_timeout(Duration::from_secs(240)).expect("it goes on");
-        assert_eq!(held(&store), 300 * 250);
+        let store = finished.recv_timeout(Duration::from_secs(240)).expect("it goes on");
+        assert_eq!(count_rows(&store), 300 * 250);
         drop((store, database));
-        let database = open_database(home.path()).unwrap();
-        assert_eq!(held(&opened(&database)), 300 * 250);
+        let database = open_database(temp_dir.path()).unwrap();
+        assert_eq!(count_rows(&opened(&database)), 300 * 250);
     }
 
     #[test]
-    fn what_a_crash_left_in_memory_does_not_hold_up_the_next_start() {
-        let home = tempfile::tempdir().unwrap();
-        let folder = home.path().join("tablets");
-        let (names, above) = (["r1", "r2"], 2 * usize::try_from(STORE_UNWRITTEN_BYTES_MAX).unwrap());
-        drop(open(&folder, &names, TabletOptions::default()).unwrap());
-        // The store is stopped before its worker has looked at a part that is too full.
-        let database = Database::builder(&folder).worker_threads_unchecked(0).open().unwrap();
+    fn an_overfull_memtable_does_not_block_a_restart() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let directory = temp_dir.path().join("tablets");
+        let (names, over_limit) = (["r1", "r2"], 2 * usize::try_from(STORE_UNWRITTEN_BYTES_MAX).unwrap());
+        drop(open(&directory, &names, TabletOptions::default()).unwrap());
+        // The store stops before its worker has noticed an overfull memtable.
+        let database = Database::builder(&directory).worker_threads_unchecked(0).open().unwrap();
         let space = database.keyspace("r2.undecided", KeyspaceCreateOptions::default).unwrap();
-        space.insert("chunk", vec![1; above]).unwrap();
+        space.insert("chunk", vec![1; over_limit]).unwrap();
         database.persist(PersistMode::SyncData).unwrap();
         drop((space, database));
-        let (opened, answer) = std::sync::mpsc::channel();
-        std::thread::spawn(move || opened.send(open(&folder, &names, TabletOptions::default()).map(drop)));
-        answer.recv_timeout(Duration::from_secs(60)).expect("it starts").unwrap();
+        let (opened, result) = std::sync::mpsc::channel();
+        std::thread::spawn(move || opened.send(open(&directory, &names, TabletOptions::default()).map(drop)));
+        result.recv_timeout(Duration::from_secs(60)).expect("it starts").unwrap();
     }
 
     #[test]
-    fn a_tablet_that_is_added_stops_no_other() {
-        let home = tempfile::tempdir().unwrap();
-        let database = open_database(home.path()).unwrap();
-        let (folder, mib) = (Arc::from(home.path()), 1 << 20);
-        let opened = |place, name, memtable_bytes| {
+    fn adding_a_tablet_does_not_stall_others() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let database = open_database(temp_dir.path()).unwrap();
+        let (directory, mib) = (Arc::from(temp_dir.path()), 1 << 20);
+        let opened = |index, name, memtable_bytes| {
             LsmStore::open(
-                &folder,
+                &directory,
                 &database,
-                (place, name),
+                (index, name),
                 memtable_bytes,
                 STORE_UNWRITTEN_BYTES_MAX,
                 &Arc::default(),
             )
             .unwrap()
         };
-        // Each keeps its bound, and none is full.
+        // Each keyspace keeps its original size limit, and none is full.
         let stores = [opened(0, "r1", memtable_bytes(1)), opened(1, "r2", memtable_bytes(2))];
-        let (done, ended) = std::sync::mpsc::channel();
+        let (done, finished) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
             for (store, bytes) in stores.iter().zip([11 * mib, 4 * mib]) {
                 for space in [Space::Undecided, Space::Versions, Space::Wal] {
@@ -553,36 +538,36 @@ mod tests {
             }
             done.send(stores).unwrap();
         });
-        ended.recv_timeout(Duration::from_secs(60)).expect("it goes on");
+        finished.recv_timeout(Duration::from_secs(60)).expect("it goes on");
     }
 
     #[test]
-    fn a_journal_that_the_store_cannot_read_is_refused_by_name() {
-        let home = tempfile::tempdir().unwrap();
-        let folder = home.path().join("tablets");
-        drop(open(&folder, &["r1"], TabletOptions::default()).unwrap());
-        let database = Database::builder(&folder).open().unwrap();
+    fn a_corrupt_journal_is_an_explicit_error() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let directory = temp_dir.path().join("tablets");
+        drop(open(&directory, &["r1"], TabletOptions::default()).unwrap());
+        let database = Database::builder(&directory).open().unwrap();
         let space = database.keyspace("r1.undecided", KeyspaceCreateOptions::default).unwrap();
         space.insert("needle", "haystack").unwrap();
         database.persist(PersistMode::SyncData).unwrap();
         drop((space, database));
-        // Its length stands before it twice: as it is, and as it is on disk.
-        let journal = folder.join("0.jnl");
+        // The value's length precedes it twice: uncompressed and on disk.
+        let journal = directory.join("0.jnl");
         let mut bytes = std::fs::read(&journal).unwrap();
         let found = bytes.windows(14).position(|found| found == b"needlehaystack").unwrap();
         bytes[found - 4] ^= 1;
         std::fs::write(&journal, bytes).unwrap();
-        let refused = open(&folder, &["r1"], TabletOptions::default()).err().unwrap().to_string();
-        assert!(refused.contains(&folder.display().to_string()) && refused.contains("damaged"), "{refused}");
+        let refused = open(&directory, &["r1"], TabletOptions::default()).err().unwrap().to_string();
+        assert!(refused.contains(&directory.display().to_string()) && refused.contains("damaged"), "{refused}");
     }
 
     #[test]
-    fn a_tablet_that_lost_a_part_is_refused_by_name() {
-        let home = tempfile::tempdir().unwrap();
-        let folder = home.path().join("tablets");
-        let made = || {
-            let database = open_database(&folder)?;
-            let path: Arc<Path> = folder.as_path().into();
+    fn a_missing_keyspace_is_an_explicit_error() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let directory = temp_dir.path().join("tablets");
+        let open_store = || {
+            let database = open_database(&directory)?;
+            let path: Arc<Path> = directory.as_path().into();
             LsmStore::open(
                 &path,
                 &database,
@@ -592,15 +577,15 @@ mod tests {
                 &Arc::default(),
             )
         };
-        let store = made().unwrap();
+        let store = open_store().unwrap();
         for space in store.spaces() {
             space.insert("key", "value").unwrap();
         }
         store.sync().unwrap();
         drop(store);
-        std::fs::remove_file(folder.join("keyspaces/2/current")).unwrap();
+        std::fs::remove_file(directory.join("keyspaces/2/current")).unwrap();
         for _ in 0..2 {
-            let refused = made().err().unwrap().to_string();
+            let refused = open_store().err().unwrap().to_string();
             assert!(refused.contains("tablet r1 has lost its keyspaces [\"versions\"]"), "{refused}");
         }
     }

@@ -1,11 +1,10 @@
-//! The values that a tablet persists, each in the envelope of [`crate::record::codec`].
+//! The values that a tablet persists, each wrapped in the envelope of [`crate::record::codec`].
 //!
-//! A row travels through a tablet as bytes: encoded once when its provisional record is written, copied into its
-//! version when it is applied, decoded when it is read.
+//! A row passes through a tablet as bytes: it is encoded once when its provisional record is written, copied into its version when it is applied, and decoded when it is read.
 
 use super::TabletError;
-use crate::limits::VALUE_BYTES_WHOLE;
-use crate::mvcc::Stamp;
+use crate::limits::VALUE_UNSPLIT_BYTES_MAX;
+use crate::mvcc::VersionMeta;
 use crate::record::codec;
 use crate::record::{
     Cell, Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, Row, SourceTabletId, TableId, Write, WriteOp,
@@ -15,7 +14,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// The version byte of every value.
 pub const FORMAT_VERSION: u8 = 4;
 
-/// Bytes that are stored as they are.
+/// Bytes that are stored verbatim.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Deserialize)]
 pub struct Raw<'a>(#[serde(borrow)] pub &'a [u8]);
 
@@ -29,15 +28,15 @@ impl Serialize for Raw<'_> {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Binding {
     pub log_id: String,
-    /// The tablet's number in that log.
+    /// The tablet's ID in that transaction log.
     pub tablet: ReplicaTabletId,
-    /// The highest owner's epoch seen.
+    /// The highest owner epoch seen.
     pub owner: Epoch,
 }
 
-/// See [`super::keys::KeyKind::Mark`].
+/// See [`super::keys::KeyKind::Watermark`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Mark {
+pub struct Watermark {
     /// The highest position stored.
     pub stored: OpId,
     /// The highest puller epoch seen.
@@ -48,7 +47,7 @@ pub struct Mark {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct AppliedThrough {
     pub position: LogPosition,
-    /// The newest safe time heard.
+    /// The newest safe time received.
     pub safe_time: HybridTime,
 }
 
@@ -58,13 +57,12 @@ pub struct StoredWrite<'a> {
     pub table: TableId,
     #[serde(borrow)]
     pub key: Raw<'a>,
-    /// What happens to it.
     #[serde(borrow)]
     pub op: StoredOp<'a>,
 }
 
 impl StoredWrite<'_> {
-    /// About how many bytes it takes.
+    /// Returns the approximate size in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let op = match self.op {
@@ -76,32 +74,32 @@ impl StoredWrite<'_> {
     }
 }
 
-/// What a stored write does; rows are postcard's bytes of [`Row`].
+/// The operation of a stored write. Rows are postcard-encoded [`Row`]s.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum StoredOp<'a> {
     Put(#[serde(borrow)] Raw<'a>),
-    /// The row, with cells to be filled.
+    /// Puts a row whose unchanged cells must be filled.
     Fill {
         #[serde(borrow)]
         row: Raw<'a>,
-        /// The key to fill from, when it is another.
+        /// The key to fill from, if it differs from the write's key.
         #[serde(borrow)]
         from: Option<Raw<'a>>,
     },
-    /// The row is gone.
+    /// Deletes the row.
     Delete,
-    /// The stream's rows of the table are gone.
+    /// Deletes all of the stream's rows in the table.
     Truncate,
-    /// One row that holds this is gone; the key names its content.
+    /// Deletes one row with these contents. The key identifies the contents, not a particular row.
     Remove(#[serde(borrow)] Raw<'a>),
-    /// As `Put`, under a key that the source did not have.
+    /// Like `Put`, for a key that did not exist at the source.
     Insert(#[serde(borrow)] Raw<'a>),
 }
 
 impl StoredOp<'_> {
-    /// Whether a row is gone afterwards, under this key or one of its content.
+    /// Whether the operation deletes a row, by key or by contents.
     #[must_use]
-    pub fn deletes(&self) -> bool {
+    pub fn is_delete(&self) -> bool {
         matches!(self, Self::Delete | Self::Remove(_))
     }
 }
@@ -113,24 +111,24 @@ pub enum ProvisionalRecord<'a> {
     Writes(#[serde(borrow)] Vec<StoredWrite<'a>>),
     /// The writes of these chunks, in this order.
     Adopted {
-        /// The connection that brought them.
+        /// The connection that delivered them.
         connection: u64,
-        /// The transaction's number within it.
+        /// The transaction's XID on that connection.
         xid: u32,
         chunks: Vec<u64>,
     },
-    /// As `Writes`, of a transaction that has this number on its server.
-    Numbered(u32, #[serde(borrow)] Vec<StoredWrite<'a>>),
+    /// Like `Writes`, with the transaction's XID at its source server.
+    WithXid(u32, #[serde(borrow)] Vec<StoredWrite<'a>>),
 }
 
 impl<'a> ProvisionalRecord<'a> {
-    /// Writes it into a run, behind what is there.
-    pub fn into_run(&self, run: &mut Vec<u8>) -> Result<(), TabletError> {
-        payload_behind(self, run)
+    /// Appends the record to a run.
+    pub fn append_to_run(&self, run: &mut Vec<u8>) -> Result<(), TabletError> {
+        append_payload(self, run)
     }
 
-    /// Reads one that stands in a run, whose envelope covers it.
-    pub fn in_run(bytes: &'a [u8]) -> Result<Self, TabletError> {
+    /// Decodes a record from a run. It has no envelope, because the run's envelope covers it.
+    pub fn decode_from_run(bytes: &'a [u8]) -> Result<Self, TabletError> {
         postcard::from_bytes(bytes).map_err(|e| TabletError::Poisoned(format!("a provisional record: {e}")))
     }
 }
@@ -138,9 +136,9 @@ impl<'a> ProvisionalRecord<'a> {
 /// See [`super::keys::KeyKind::Run`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StoredRun<'a> {
-    /// Where each branch opened, and where its record ends in `records`; both rise.
+    /// For each branch, the position at which it opened and the end offset of its record in `records`. Both are ascending.
     pub branches: Vec<(OpId, u32)>,
-    /// The records, without envelopes of their own.
+    /// The concatenated records, without individual envelopes.
     #[serde(borrow)]
     pub records: Raw<'a>,
 }
@@ -161,18 +159,18 @@ pub struct StoredVersion<'a> {
     pub position: LogPosition,
     /// The row; `None` is a delete.
     pub row: Option<Raw<'a>>,
-    /// See [`Stamp::number`].
-    pub number: u32,
+    /// See [`VersionMeta::xid`].
+    pub xid: u32,
 }
 
 impl StoredVersion<'_> {
-    /// What the rules of visibility look at.
-    pub fn stamp(&self, time: HybridTime, stream: SourceTabletId) -> Stamp {
-        Stamp { time, position: self.position, stream, deleted: self.row.is_none(), number: self.number }
+    /// Returns the metadata that the visibility rules use.
+    pub fn stamp(&self, time: HybridTime, stream: SourceTabletId) -> VersionMeta {
+        VersionMeta { time, position: self.position, stream, deleted: self.row.is_none(), xid: self.xid }
     }
 }
 
-/// What follows a version's position: few have a number, and those that have none take no room for it.
+/// The encoding of a version after its position. Few versions have an XID, and those without one use no space for it.
 #[derive(Serialize, Deserialize)]
 enum StoredRow<'a> {
     Deleted,
@@ -183,11 +181,11 @@ enum StoredRow<'a> {
 
 impl Serialize for StoredVersion<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let row = match (self.row, self.number) {
+        let row = match (self.row, self.xid) {
             (None, 0) => StoredRow::Deleted,
             (Some(row), 0) => StoredRow::Put(row),
-            (None, number) => StoredRow::DeletedBy(number),
-            (Some(row), number) => StoredRow::PutBy(number, row),
+            (None, xid) => StoredRow::DeletedBy(xid),
+            (Some(row), xid) => StoredRow::PutBy(xid, row),
         };
         (self.position, row).serialize(serializer)
     }
@@ -196,67 +194,66 @@ impl Serialize for StoredVersion<'_> {
 impl<'de: 'a, 'a> Deserialize<'de> for StoredVersion<'a> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let (position, row) = <(LogPosition, StoredRow<'a>)>::deserialize(deserializer)?;
-        let (row, number) = match row {
+        let (row, xid) = match row {
             StoredRow::Deleted => (None, 0),
             StoredRow::Put(row) => (Some(row), 0),
-            StoredRow::DeletedBy(number) => (None, number),
-            StoredRow::PutBy(number, row) => (Some(row), number),
+            StoredRow::DeletedBy(xid) => (None, xid),
+            StoredRow::PutBy(xid, row) => (Some(row), xid),
         };
-        Ok(Self { position, row, number })
+        Ok(Self { position, row, xid })
     }
 }
 
 /// See [`super::keys::KeyKind::TableSwitch`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StoredSwitch {
-    /// The hybrid time from which on it is seen.
+    /// The hybrid time from which the switch is visible.
     pub time: HybridTime,
-    /// The base of the copy that is shown; `None`: nothing.
+    /// The base of the copy that becomes visible, or `None` if the table part is hidden.
     pub base: Option<HybridTime>,
 }
 
-/// See [`super::keys::KeyKind::Copying`].
+/// See [`super::keys::KeyKind::ActiveCopy`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Copying {
-    /// Where its rows stand.
+pub struct ActiveCopy {
+    /// The hybrid time at which the copied rows are stored.
     pub base: HybridTime,
-    /// All of them are here.
+    /// Whether all copied rows have arrived.
     pub complete: bool,
-    /// What is written beside it keeps its transaction's number: settled when the copy's beginning is heard, because half of
-    /// what a snapshot sees must not count otherwise than the rest.
-    pub numbered: bool,
+    /// Whether versions written during the copy record their transaction's XID. This is fixed when the start of the copy is received, because all transactions that the snapshot includes must be treated alike.
+    pub tracks_xids: bool,
 }
 
-/// See [`super::keys::KeyKind::Unfilled`].
+/// See [`super::keys::KeyKind::PendingFill`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Unfilled<'a> {
+pub struct PendingFill<'a> {
     /// The decision's log position.
     pub position: LogPosition,
     /// The row, with cells to be filled.
     #[serde(borrow)]
     pub row: Raw<'a>,
-    /// The key to fill from, when it is another.
+    /// The key to fill from, if it differs from the row's key.
     #[serde(borrow)]
     pub from: Option<Raw<'a>>,
-    /// See [`Stamp::number`].
-    pub number: u32,
+    /// See [`VersionMeta::xid`].
+    pub xid: u32,
 }
 
-/// See [`super::keys::KeyKind::Owed`].
+/// See [`super::keys::KeyKind::PendingRemoval`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Owed {
+pub struct PendingRemoval {
     /// The decision's log position.
     pub position: LogPosition,
-    /// See [`Stamp::number`].
-    pub number: u32,
+    /// See [`VersionMeta::xid`].
+    pub xid: u32,
 }
 
 /// See [`super::keys::KeyKind::Wal`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StoredWal<'a> {
-    /// Bytes of all records before it.
-    pub before: u64,
-    /// The CDC protocol's bytes of the record.
+    /// The total size of all earlier records, in bytes.
+    pub offset: u64,
+    /// The record, encoded for the CDC protocol.
     #[serde(borrow)]
     pub record: Raw<'a>,
 }
@@ -264,51 +261,48 @@ pub struct StoredWal<'a> {
 /// Encodes a value.
 ///
 /// # Errors
-/// [`TabletError::Refused`], which for these types does not happen.
+/// [`TabletError::Refused`] if serialization fails, which cannot happen for these types.
 pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, TabletError> {
     codec::encode(FORMAT_VERSION, value).map_err(|e| TabletError::Refused(format!("cannot be encoded: {e}").into()))
 }
 
-/// As [`encode`], behind what is there.
-pub fn encode_behind<T: Serialize>(value: &T, out: &mut Vec<u8>) -> Result<(), TabletError> {
-    codec::encode_behind(FORMAT_VERSION, value, out)
+/// Like [`encode`], but appends to `out`.
+pub fn encode_into<T: Serialize>(value: &T, out: &mut Vec<u8>) -> Result<(), TabletError> {
+    codec::encode_into(FORMAT_VERSION, value, out)
         .map_err(|e| TabletError::Refused(format!("cannot be encoded: {e}").into()))
 }
 
 /// Decodes a value that the tablet stored.
 ///
 /// # Errors
-/// [`TabletError::Poisoned`]: damage, or a newer format. Nothing may be served from it.
+/// [`TabletError::Poisoned`] if the value is corrupt or has a newer format. Nothing may be served from it.
 pub fn decode<'a, T: Deserialize<'a>>(what: &str, bytes: &'a [u8]) -> Result<T, TabletError> {
     codec::decode(FORMAT_VERSION, bytes).map_err(|e| TabletError::Poisoned(format!("{what}: {e}")))
 }
 
-/// A row's bytes.
 pub fn encode_row(row: &Row) -> Result<Vec<u8>, TabletError> {
     let cell = |cell: &Cell| if let Cell::Text(text) = cell { text.len() + 4 } else { 1 };
     let mut out = Vec::with_capacity(8 + row.cells.iter().map(cell).sum::<usize>());
-    encode_row_behind(row, &mut out)?;
+    encode_row_into(row, &mut out)?;
     Ok(out)
 }
 
-/// As [`encode_row`], behind what is there.
-pub fn encode_row_behind(row: &Row, out: &mut Vec<u8>) -> Result<(), TabletError> {
-    payload_behind(row, out)
+/// Like [`encode_row`], but appends to `out`.
+pub fn encode_row_into(row: &Row, out: &mut Vec<u8>) -> Result<(), TabletError> {
+    append_payload(row, out)
 }
 
-fn payload_behind<T: Serialize>(value: &T, out: &mut Vec<u8>) -> Result<(), TabletError> {
-    codec::payload_behind(value, out).map_err(|e| TabletError::Refused(format!("cannot be encoded: {e}").into()))
+fn append_payload<T: Serialize>(value: &T, out: &mut Vec<u8>) -> Result<(), TabletError> {
+    codec::encode_payload_into(value, out).map_err(|e| TabletError::Refused(format!("cannot be encoded: {e}").into()))
 }
 
-/// A row from its bytes.
 pub fn decode_row(bytes: &[u8]) -> Result<Row, TabletError> {
     postcard::from_bytes(bytes).map_err(|e| TabletError::Poisoned(format!("a row: {e}")))
 }
 
-/// The encoded rows of writes, one each; empty where there is none. The cells of large rows are let go on the way, and NULL afterwards:
-/// the smallest one may hold all that came with it.
+/// Encodes the row of each write, with an empty result for a write that has none. The text cells of large rows are freed along the way and become NULL. That includes their small cells, which may keep the whole receive buffer alive.
 pub fn encoded_rows(writes: &mut [Write]) -> Result<Vec<Vec<u8>>, TabletError> {
-    let is_large = |cell: &Cell| matches!(cell, Cell::Text(text) if text.len() > VALUE_BYTES_WHOLE);
+    let is_large = |cell: &Cell| matches!(cell, Cell::Text(text) if text.len() > VALUE_UNSPLIT_BYTES_MAX);
     let row = |write: &mut Write| match &mut write.op {
         WriteOp::Put { row, .. } | WriteOp::Remove(row) => {
             let encoded = encode_row(row)?;
@@ -322,7 +316,7 @@ pub fn encoded_rows(writes: &mut [Write]) -> Result<Vec<Vec<u8>>, TabletError> {
     writes.iter_mut().map(row).collect()
 }
 
-/// The stored form of writes, given their encoded rows.
+/// Returns the stored form of the writes, given their encoded rows.
 pub fn stored_writes<'a>(writes: &'a [Write], rows: &'a [Vec<u8>]) -> Vec<StoredWrite<'a>> {
     let stored = |(write, row): (&'a Write, &'a Vec<u8>)| {
         let op = match &write.op {
@@ -343,7 +337,7 @@ pub fn stored_writes<'a>(writes: &'a [Write], rows: &'a [Vec<u8>]) -> Vec<Stored
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::{Key, Seen};
+    use crate::record::{Key, XidSnapshot};
     use bytes::Bytes;
 
     fn payload<T: Serialize>(value: &T) -> Vec<u8> {
@@ -351,10 +345,10 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_format_is_refused_by_name() {
-        let mut bytes = encode(&Mark { stored: OpId::new(1, 2), puller: Epoch(3) }).unwrap();
+    fn a_newer_format_is_an_explicit_error() {
+        let mut bytes = encode(&Watermark { stored: OpId::new(1, 2), puller: Epoch(3) }).unwrap();
         bytes[0] = FORMAT_VERSION + 1;
-        let error = decode::<Mark>("the mark of e1", &bytes).unwrap_err().to_string();
+        let error = decode::<Watermark>("the mark of e1", &bytes).unwrap_err().to_string();
         assert!(error.contains("the mark of e1") && error.contains("version 5 is newer than 4"), "{error}");
     }
 
@@ -362,7 +356,7 @@ mod tests {
     fn golden_values() {
         let binding = Binding { log_id: "ab".into(), tablet: ReplicaTabletId(1), owner: Epoch(2) };
         assert_eq!(payload(&binding), [2, b'a', b'b', 1, 2]);
-        assert_eq!(payload(&Mark { stored: OpId::new(1, 2), puller: Epoch(3) }), [1, 2, 3]);
+        assert_eq!(payload(&Watermark { stored: OpId::new(1, 2), puller: Epoch(3) }), [1, 2, 3]);
         let through = AppliedThrough { position: LogPosition(4), safe_time: HybridTime::from_u64(5) };
         assert_eq!(payload(&through), [4, 5]);
         let row = Row { schema_version: 1, cells: vec![Cell::Null, Cell::Text(Bytes::from_static(b"x"))] };
@@ -381,14 +375,14 @@ mod tests {
             [&key[..], &[0, 1, b'r'], &key, &[1, 1, b'r', 1, 1, b'o'], &key, &[2], &key, &[3], &key, &[4, 1, b'r']]
                 .concat();
         assert_eq!(payload(&ProvisionalRecord::Writes(writes.clone())), [&[0, 5][..], &expected].concat());
-        assert_eq!(payload(&ProvisionalRecord::Numbered(8, writes.clone())), [&[2, 8, 5][..], &expected].concat());
+        assert_eq!(payload(&ProvisionalRecord::WithXid(8, writes.clone())), [&[2, 8, 5][..], &expected].concat());
         let adopted = ProvisionalRecord::Adopted { connection: 5, xid: 6, chunks: vec![1, 2] };
         assert_eq!(payload(&adopted), [1, 5, 6, 2, 1, 2]);
         let run = StoredRun { branches: vec![(OpId::new(1, 2), 1), (OpId::new(1, 3), 2)], records: Raw(b"rs") };
         assert_eq!(payload(&run), [2, 1, 2, 1, 1, 3, 2, 2, b'r', b's']);
         assert_eq!(payload(&vec![5_u8, 1]), [2, 5, 1], "what is left of a run");
         assert_eq!(payload(&Chunk { sub_xid: 9, writes }), [&[9, 5][..], &expected].concat());
-        let version = |row, number| StoredVersion { position: LogPosition(7), row, number };
+        let version = |row, xid| StoredVersion { position: LogPosition(7), row, xid };
         let versions = [
             (version(Some(Raw(b"r")), 0), &[7, 1, 1, b'r'][..]),
             (version(None, 0), &[7, 0]),
@@ -402,18 +396,18 @@ mod tests {
         let switch = StoredSwitch { time: HybridTime::from_u64(5), base: Some(HybridTime::from_u64(4)) };
         assert_eq!(payload(&switch), [5, 1, 4]);
         assert_eq!(payload(&StoredSwitch { base: None, ..switch }), [5, 0]);
-        let copying = Copying { base: HybridTime::from_u64(4), complete: true, numbered: true };
+        let copying = ActiveCopy { base: HybridTime::from_u64(4), complete: true, tracks_xids: true };
         assert_eq!(payload(&copying), [4, 1, 1]);
-        let unfilled = Unfilled { position: LogPosition(7), row: Raw(b"r"), from: Some(Raw(b"o")), number: 9 };
+        let unfilled = PendingFill { position: LogPosition(7), row: Raw(b"r"), from: Some(Raw(b"o")), xid: 9 };
         assert_eq!(payload(&unfilled), [7, 1, b'r', 1, 1, b'o', 9]);
-        assert_eq!(payload(&Owed { position: LogPosition(7), number: 9 }), [7, 9]);
-        assert_eq!(payload(&Seen { ended_below: 7, begun_below: 9, running: vec![8] }), [7, 9, 1, 8]);
+        assert_eq!(payload(&PendingRemoval { position: LogPosition(7), xid: 9 }), [7, 9]);
+        assert_eq!(payload(&XidSnapshot { xmin: 7, xmax: 9, running: vec![8] }), [7, 9, 1, 8]);
         assert_eq!(payload(&LogPosition(7)), [7], "a delete beside a copy");
-        assert_eq!(payload(&StoredWal { before: 300, record: Raw(b"r") }), [172, 2, 1, b'r']);
+        assert_eq!(payload(&StoredWal { offset: 300, record: Raw(b"r") }), [172, 2, 1, b'r']);
     }
 
     #[test]
-    fn writes_come_back_borrowed() {
+    fn decoded_writes_borrow_their_bytes() {
         let put = |fill_from| WriteOp::Put {
             row: Row { schema_version: 1, cells: vec![Cell::Unchanged] },
             fill_from,
@@ -423,7 +417,7 @@ mod tests {
             vec![Write { at: OpId::ZERO, table: TableId(1), key: Key::default(), op: put(Some(Key::default())) }];
         let rows = encoded_rows(&mut writes).unwrap();
         let bytes = encode(&ProvisionalRecord::Writes(stored_writes(&writes, &rows))).unwrap();
-        let ProvisionalRecord::Writes(back) = decode("a record", &bytes).unwrap() else { panic!("writes") };
-        assert_eq!(back[0].op, StoredOp::Fill { row: Raw(&rows[0]), from: Some(Raw(b"")) });
+        let ProvisionalRecord::Writes(decoded) = decode("a record", &bytes).unwrap() else { panic!("writes") };
+        assert_eq!(decoded[0].op, StoredOp::Fill { row: Raw(&rows[0]), from: Some(Raw(b"")) });
     }
 }

@@ -1,6 +1,6 @@
-//! The keys that a tablet persists: one table of kinds. A kind's ordinal is its keys' first byte and never changes.
+//! The keys that a tablet persists, listed by kind. A kind's discriminant is the first byte of its keys and never changes.
 //!
-//! Numbers are big-endian, so that they sort. A row's key inside a version's key ends itself (see [`crate::record::Key`]).
+//! Integers are big-endian, so that they sort. The row key inside a version key is self-delimiting (see [`crate::record::Key`]).
 
 use super::store::Space;
 use crate::mvcc::Truncation;
@@ -10,77 +10,76 @@ use crate::record::{BranchId, HybridTime, Key, LogPosition, OpId, SourceTabletId
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum KeyKind {
-    /// The log that the tablet is bound to, its own number, the highest owner's epoch. One key.
+    /// The transaction log that the tablet is bound to, the tablet's ID, and the highest owner epoch. A single key.
     Binding = 1,
-    /// A stream's mark and puller epoch, by stream.
-    Mark = 2,
-    /// How far the log is applied. One key.
+    /// A stream's stored position and puller epoch, by stream.
+    Watermark = 2,
+    /// How far the transaction log has been applied. A single key.
     Applied = 3,
-    /// A table's shape, by table and version.
+    /// A table's schema, by table and version.
     Schema = 4,
     /// A truncation, by table, stream, time and position.
     Truncation = 5,
-    /// The oldest read point that is kept apart. One key.
+    /// The oldest retained read point. A single key.
     Horizon = 6,
-    /// A branch whose transaction was applied in part, by branch.
+    /// A branch whose transaction is partially applied, by branch.
     PartlyApplied = 7,
     /// An undecided branch that the source has rolled back, by branch.
     RolledBack = 8,
-    /// A stream that writes to a table, by both.
+    /// A stream that writes to a table, by table and stream.
     Writer = 9,
-    /// A key of which two streams hold a row, by table and key.
-    Twice = 10,
-    /// The newest decision that a PostgreSQL server has applied. One key.
+    /// A key for which two streams have a row, by table and key.
+    DoubleWrite = 10,
+    /// The newest decision that a PostgreSQL server has applied. A single key.
     AppliedAtServer = 11,
-    /// A switch, by table, stream and position.
+    /// A table switch, by table, stream and position.
     TableSwitch = 12,
-    /// A copy on its way, by table and stream.
+    /// A copy in progress, by table and stream.
     Copying = 13,
-    /// A write with cells that wait for a copy, by table, stream, time and row.
-    Unfilled = 14,
-    /// A removal of one of several identical rows that found none, by table, stream, time, content and number.
-    Owed = 15,
+    /// A write whose unchanged cells are waiting for a copy, by table, stream, time and row key.
+    PendingFill = 14,
+    /// A removal of one of several identical rows that has found no row yet, by table, stream, time, content and sequence number.
+    PendingRemoval = 15,
     /// A provisional record, by branch and number.
     Provisional = 16,
     /// A chunk, by stream, connection, xid and number.
     Chunk = 17,
-    /// A time at which the row that a copy on its way may bring is put anew, because another stream wrote under its key: by table,
-    /// copied stream, time and row.
-    Beside = 18,
-    /// A copy whose rows are all here before its beginning was heard, by table and stream.
-    Arrived = 19,
-    /// What the snapshot of a copy sees, by table, stream and base.
-    Seen = 20,
-    /// A run: the provisional records of many small branches, by the last of them.
+    /// A time at which a row that a copy in progress may deliver must be reinserted, because another stream wrote to its key. By table, copied stream, time and row key.
+    PendingReinsert = 18,
+    /// A copy whose rows all arrived before its start was received, by table and stream.
+    EarlyCopy = 19,
+    /// The transactions that a copy's snapshot includes, by table, stream and base.
+    CopySnapshot = 20,
+    /// A run (the provisional records of many small branches), by its last branch.
     Run = 21,
-    /// Which branches of a run are left, if not all, by the same.
-    RunLeft = 22,
-    /// Up to which time nothing is left that nobody can see, and how many versions there were then. One key.
+    /// The branches that remain in a run, if not all do, by the run's last branch.
+    RunRemaining = 22,
+    /// The time up to which garbage collection is complete, and the number of versions that remained then. A single key.
     Swept = 23,
-    /// What the log last said of all local transactions, and the oldest time at which their tables are read. One key.
+    /// The transaction log's latest horizon for local transactions, and the oldest time at which local tables can be read. A single key.
     LocalHorizon = 24,
-    /// The time of the last local commit that is applied. One key.
+    /// The time of the last applied local commit. A single key.
     LocalApplied = 25,
-    /// When a table of one's own was dropped, by table.
+    /// The time at which a local table was dropped, by table.
     LocalDropped = 26,
     /// A version, by table, key, time descending, stream.
     Version = 32,
-    /// An entry of the tablet's own WAL, by index.
+    /// A record of the tablet's WAL, by index.
     Wal = 48,
-    /// How far a reader of the tablet's own WAL is, by name.
+    /// The position of a reader of the tablet's WAL, by reader name.
     WalReader = 49,
-    /// The end of the last whole transaction in the tablet's own WAL. One key.
+    /// The end of the last complete transaction in the tablet's WAL. A single key.
     WalEnd = 50,
-    /// The names of that WAL's histories, and where each began. One key.
+    /// The names of the WAL's histories, and where each started. A single key.
     WalHistories = 51,
-    /// A piece of a large value, by the value's number and its own; it lives where the value does. So for the next.
-    Piece = 64,
-    /// Whose pieces a number's are, by it.
-    Large = 65,
+    /// A fragment of a large value, by value ID and fragment number. Stored in the same space as the value.
+    Fragment = 64,
+    /// The header and key of a large value, by value ID. Stored in the same space as the value.
+    LargeValue = 65,
 }
 
 impl KeyKind {
-    /// Where keys of this kind live.
+    /// Returns the space that stores keys of this kind.
     #[must_use]
     pub const fn space(self) -> Space {
         match self {
@@ -90,15 +89,15 @@ impl KeyKind {
         }
     }
 
-    /// The key of a kind that has one.
+    /// Returns the key of a kind that has a single key.
     #[must_use]
-    pub fn only(self) -> Vec<u8> {
+    pub fn single_key(self) -> Vec<u8> {
         vec![self as u8]
     }
 
-    /// Bounds of all keys of this kind.
+    /// Returns the bounds of all keys of this kind.
     #[must_use]
-    pub fn all(self) -> (Vec<u8>, Vec<u8>) {
+    pub fn bounds(self) -> (Vec<u8>, Vec<u8>) {
         (vec![self as u8], vec![self as u8 + 1])
     }
 }
@@ -109,27 +108,27 @@ fn key(kind: KeyKind, capacity: usize) -> Vec<u8> {
     out
 }
 
-/// See [`KeyKind::Piece`].
+/// See [`KeyKind::Fragment`].
 #[must_use]
-pub fn piece(of: u64, number: u32) -> Vec<u8> {
-    let mut out = key(KeyKind::Piece, 12);
-    out.extend(of.to_be_bytes());
+pub fn fragment(value_id: u64, number: u32) -> Vec<u8> {
+    let mut out = key(KeyKind::Fragment, 12);
+    out.extend(value_id.to_be_bytes());
     out.extend(number.to_be_bytes());
     out
 }
 
-/// See [`KeyKind::Large`].
+/// See [`KeyKind::LargeValue`].
 #[must_use]
-pub fn large(number: u64) -> Vec<u8> {
-    let mut out = key(KeyKind::Large, 8);
-    out.extend(number.to_be_bytes());
+pub fn large_value(value_id: u64) -> Vec<u8> {
+    let mut out = key(KeyKind::LargeValue, 8);
+    out.extend(value_id.to_be_bytes());
     out
 }
 
-/// See [`KeyKind::Mark`].
+/// See [`KeyKind::Watermark`].
 #[must_use]
-pub fn mark(stream: SourceTabletId) -> Vec<u8> {
-    let mut out = key(KeyKind::Mark, 4);
+pub fn watermark(stream: SourceTabletId) -> Vec<u8> {
+    let mut out = key(KeyKind::Watermark, 4);
     out.extend(stream.0.to_be_bytes());
     out
 }
@@ -162,9 +161,9 @@ pub fn truncation(table: TableId, stream: SourceTabletId, truncation: Truncation
     out
 }
 
-/// The part that keys of one stream's part of a table share.
-fn part(kind: KeyKind, table: TableId, stream: SourceTabletId, more: usize) -> Vec<u8> {
-    let mut out = key(kind, 8 + more);
+/// Returns the prefix that all keys of one kind and table part share.
+fn part_prefix(kind: KeyKind, table: TableId, stream: SourceTabletId, extra_capacity: usize) -> Vec<u8> {
+    let mut out = key(kind, 8 + extra_capacity);
     out.extend(table.0.to_be_bytes());
     out.extend(stream.0.to_be_bytes());
     out
@@ -173,15 +172,15 @@ fn part(kind: KeyKind, table: TableId, stream: SourceTabletId, more: usize) -> V
 /// See [`KeyKind::TableSwitch`].
 #[must_use]
 pub fn switch(table: TableId, stream: SourceTabletId, position: LogPosition) -> Vec<u8> {
-    let mut out = part(KeyKind::TableSwitch, table, stream, 8);
+    let mut out = part_prefix(KeyKind::TableSwitch, table, stream, 8);
     out.extend(position.0.to_be_bytes());
     out
 }
 
-/// See [`KeyKind::Seen`].
+/// See [`KeyKind::CopySnapshot`].
 #[must_use]
-pub fn seen(table: TableId, stream: SourceTabletId, base: HybridTime) -> Vec<u8> {
-    let mut out = part(KeyKind::Seen, table, stream, 8);
+pub fn copy_snapshot(table: TableId, stream: SourceTabletId, base: HybridTime) -> Vec<u8> {
+    let mut out = part_prefix(KeyKind::CopySnapshot, table, stream, 8);
     out.extend(base.to_u64().to_be_bytes());
     out
 }
@@ -189,63 +188,63 @@ pub fn seen(table: TableId, stream: SourceTabletId, base: HybridTime) -> Vec<u8>
 /// See [`KeyKind::Copying`].
 #[must_use]
 pub fn copying(table: TableId, stream: SourceTabletId) -> Vec<u8> {
-    part(KeyKind::Copying, table, stream, 0)
+    part_prefix(KeyKind::Copying, table, stream, 0)
 }
 
-/// See [`KeyKind::Arrived`].
+/// See [`KeyKind::EarlyCopy`].
 #[must_use]
-pub fn arrived(table: TableId, stream: SourceTabletId) -> Vec<u8> {
-    part(KeyKind::Arrived, table, stream, 0)
+pub fn early_copy(table: TableId, stream: SourceTabletId) -> Vec<u8> {
+    part_prefix(KeyKind::EarlyCopy, table, stream, 0)
 }
 
-/// See [`KeyKind::Unfilled`].
+/// See [`KeyKind::PendingFill`].
 #[must_use]
-pub fn unfilled(table: TableId, stream: SourceTabletId, time: HybridTime, row: &[u8]) -> Vec<u8> {
-    let mut out = part(KeyKind::Unfilled, table, stream, 8 + row.len());
+pub fn pending_fill(table: TableId, stream: SourceTabletId, time: HybridTime, row: &[u8]) -> Vec<u8> {
+    let mut out = part_prefix(KeyKind::PendingFill, table, stream, 8 + row.len());
     out.extend(time.to_u64().to_be_bytes());
     out.extend(row);
     out
 }
 
-/// Bounds of what waits for copies of one stream's part of a table.
+/// Returns the bounds of a table part's pending fills.
 #[must_use]
-pub fn all_unfilled(table: TableId, stream: SourceTabletId) -> (Vec<u8>, Vec<u8>) {
-    let from = part(KeyKind::Unfilled, table, stream, 0);
+pub fn pending_fill_bounds(table: TableId, stream: SourceTabletId) -> (Vec<u8>, Vec<u8>) {
+    let from = part_prefix(KeyKind::PendingFill, table, stream, 0);
     let mut below = from.clone();
     below.extend([0xFF; 9]);
     (from, below)
 }
 
-/// See [`KeyKind::Beside`].
+/// See [`KeyKind::PendingReinsert`].
 #[must_use]
-pub fn beside(table: TableId, copied: SourceTabletId, time: HybridTime, row: &[u8]) -> Vec<u8> {
-    let mut out = part(KeyKind::Beside, table, copied, 8 + row.len());
+pub fn pending_reinsert(table: TableId, copied: SourceTabletId, time: HybridTime, row: &[u8]) -> Vec<u8> {
+    let mut out = part_prefix(KeyKind::PendingReinsert, table, copied, 8 + row.len());
     out.extend(time.to_u64().to_be_bytes());
     out.extend(row);
     out
 }
 
-/// Bounds of what other streams deleted while one stream's part of a table is copied.
+/// Returns the bounds of a table part's pending reinserts.
 #[must_use]
-pub fn all_beside(table: TableId, copied: SourceTabletId) -> (Vec<u8>, Vec<u8>) {
-    let from = part(KeyKind::Beside, table, copied, 0);
+pub fn pending_reinsert_bounds(table: TableId, copied: SourceTabletId) -> (Vec<u8>, Vec<u8>) {
+    let from = part_prefix(KeyKind::PendingReinsert, table, copied, 0);
     let mut below = from.clone();
     below.extend([0xFF; 9]);
     (from, below)
 }
 
-/// See [`KeyKind::Owed`].
+/// See [`KeyKind::PendingRemoval`].
 #[must_use]
-pub fn owed(of: (TableId, SourceTabletId), time: HybridTime, content: &[u8], number: u32) -> Vec<u8> {
-    let mut out = owed_of(of, time, content).0;
+pub fn pending_removal(table_part: (TableId, SourceTabletId), time: HybridTime, content: &[u8], number: u32) -> Vec<u8> {
+    let mut out = pending_removals_of(table_part, time, content).0;
     out.extend(number.to_be_bytes());
     out
 }
 
-/// Bounds of what a transaction owes of one content.
+/// Returns the bounds of one transaction's pending removals of rows with this content.
 #[must_use]
-pub fn owed_of((table, stream): (TableId, SourceTabletId), time: HybridTime, content: &[u8]) -> (Vec<u8>, Vec<u8>) {
-    let mut from = part(KeyKind::Owed, table, stream, 12 + content.len());
+pub fn pending_removals_of((table, stream): (TableId, SourceTabletId), time: HybridTime, content: &[u8]) -> (Vec<u8>, Vec<u8>) {
+    let mut from = part_prefix(KeyKind::PendingRemoval, table, stream, 12 + content.len());
     from.extend(time.to_u64().to_be_bytes());
     from.extend(content);
     let mut below = from.clone();
@@ -253,24 +252,24 @@ pub fn owed_of((table, stream): (TableId, SourceTabletId), time: HybridTime, con
     (from, below)
 }
 
-/// Bounds of what is owed to one stream's part of a table, times rising.
+/// Returns the bounds of a table part's pending removals, which sort by ascending time.
 #[must_use]
-pub fn all_owed((table, stream): (TableId, SourceTabletId)) -> (Vec<u8>, Vec<u8>) {
-    let from = part(KeyKind::Owed, table, stream, 0);
+pub fn pending_removal_bounds((table, stream): (TableId, SourceTabletId)) -> (Vec<u8>, Vec<u8>) {
+    let from = part_prefix(KeyKind::PendingRemoval, table, stream, 0);
     let mut below = from.clone();
     below.extend([0xFF; 9]);
     (from, below)
 }
 
-/// The time and content of a key of [`owed`].
+/// Returns the time and content in a [`pending_removal`] key.
 #[must_use]
-pub fn parse_owed(key: &[u8]) -> Option<(HybridTime, &[u8])> {
+pub fn parse_pending_removal(key: &[u8]) -> Option<(HybridTime, &[u8])> {
     let (time, rest) = key.get(9..)?.split_first_chunk::<8>()?;
     let (content, _) = rest.split_last_chunk::<4>()?;
     Some((HybridTime::from_u64(u64::from_be_bytes(*time)), content))
 }
 
-/// Bounds of the versions of every row with this content.
+/// Returns the bounds of the versions of every row with this content.
 #[must_use]
 pub fn content_versions(table: TableId, content: &[u8]) -> (Vec<u8>, Vec<u8>) {
     let mut from = key(KeyKind::Version, 5 + content.len());
@@ -281,8 +280,8 @@ pub fn content_versions(table: TableId, content: &[u8]) -> (Vec<u8>, Vec<u8>) {
     (from, below)
 }
 
-fn branch(kind: KeyKind, branch: BranchId, more: usize) -> Vec<u8> {
-    let mut out = key(kind, 20 + more);
+fn branch(kind: KeyKind, branch: BranchId, extra_capacity: usize) -> Vec<u8> {
+    let mut out = key(kind, 20 + extra_capacity);
     out.extend(branch.stream.0.to_be_bytes());
     out.extend(branch.opened.term.to_be_bytes());
     out.extend(branch.opened.index.to_be_bytes());
@@ -291,14 +290,14 @@ fn branch(kind: KeyKind, branch: BranchId, more: usize) -> Vec<u8> {
 
 /// See [`KeyKind::PartlyApplied`].
 #[must_use]
-pub fn partly_applied(of: BranchId) -> Vec<u8> {
-    branch(KeyKind::PartlyApplied, of, 0)
+pub fn partly_applied(id: BranchId) -> Vec<u8> {
+    branch(KeyKind::PartlyApplied, id, 0)
 }
 
 /// See [`KeyKind::RolledBack`].
 #[must_use]
-pub fn rolled_back(of: BranchId) -> Vec<u8> {
-    branch(KeyKind::RolledBack, of, 0)
+pub fn rolled_back(id: BranchId) -> Vec<u8> {
+    branch(KeyKind::RolledBack, id, 0)
 }
 
 /// See [`KeyKind::Writer`].
@@ -310,10 +309,10 @@ pub fn writer(table: TableId, stream: SourceTabletId) -> Vec<u8> {
     out
 }
 
-/// See [`KeyKind::Twice`].
+/// See [`KeyKind::DoubleWrite`].
 #[must_use]
-pub fn twice(table: TableId, row: &[u8]) -> Vec<u8> {
-    let mut out = key(KeyKind::Twice, 4 + row.len());
+pub fn double_write(table: TableId, row: &[u8]) -> Vec<u8> {
+    let mut out = key(KeyKind::DoubleWrite, 4 + row.len());
     out.extend(table.0.to_be_bytes());
     out.extend(row);
     out
@@ -321,8 +320,8 @@ pub fn twice(table: TableId, row: &[u8]) -> Vec<u8> {
 
 /// See [`KeyKind::Provisional`].
 #[must_use]
-pub fn provisional(of: BranchId, number: u32) -> Vec<u8> {
-    let mut out = branch(KeyKind::Provisional, of, 4);
+pub fn provisional(id: BranchId, number: u32) -> Vec<u8> {
+    let mut out = branch(KeyKind::Provisional, id, 4);
     out.extend(number.to_be_bytes());
     out
 }
@@ -333,10 +332,10 @@ pub fn run(last: BranchId) -> Vec<u8> {
     branch(KeyKind::Run, last, 0)
 }
 
-/// See [`KeyKind::RunLeft`].
+/// See [`KeyKind::RunRemaining`].
 #[must_use]
-pub fn run_left(last: BranchId) -> Vec<u8> {
-    branch(KeyKind::RunLeft, last, 0)
+pub fn run_remaining(last: BranchId) -> Vec<u8> {
+    branch(KeyKind::RunRemaining, last, 0)
 }
 
 /// See [`KeyKind::Chunk`].
@@ -354,12 +353,12 @@ pub fn chunk(stream: SourceTabletId, connection: u64, xid: u32, number: u64) -> 
 #[must_use]
 pub fn version(table: TableId, row: &[u8], time: HybridTime, stream: SourceTabletId) -> Vec<u8> {
     let mut out = Vec::with_capacity(17 + row.len());
-    version_behind(table, row, time, stream, &mut out);
+    append_version(table, row, time, stream, &mut out);
     out
 }
 
-/// As [`version`], behind what is there.
-pub fn version_behind(table: TableId, row: &[u8], time: HybridTime, stream: SourceTabletId, out: &mut Vec<u8>) {
+/// Like [`version`], but appends to `out`.
+pub fn append_version(table: TableId, row: &[u8], time: HybridTime, stream: SourceTabletId, out: &mut Vec<u8>) {
     out.push(KeyKind::Version as u8);
     out.extend(table.0.to_be_bytes());
     out.extend(row);
@@ -367,7 +366,7 @@ pub fn version_behind(table: TableId, row: &[u8], time: HybridTime, stream: Sour
     out.extend(stream.0.to_be_bytes());
 }
 
-/// Bounds of a table's versions.
+/// Returns the bounds of a table's versions.
 #[must_use]
 pub fn table_versions(table: TableId) -> (Vec<u8>, Vec<u8>) {
     let mut from = key(KeyKind::Version, 4);
@@ -378,12 +377,12 @@ pub fn table_versions(table: TableId) -> (Vec<u8>, Vec<u8>) {
             below.extend(next.to_be_bytes());
             below
         }
-        None => KeyKind::Version.all().1,
+        None => KeyKind::Version.bounds().1,
     };
     (from, below)
 }
 
-/// Below the versions of every key that begins with these columns, above those of all smaller ones.
+/// Returns a bound before the versions of every row key that starts with these columns, and after those of all smaller keys.
 #[must_use]
 pub fn before_rows(table: TableId, columns: &[u8]) -> Vec<u8> {
     let mut out = key(KeyKind::Version, 4 + columns.len());
@@ -392,13 +391,13 @@ pub fn before_rows(table: TableId, columns: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Bounds of one key's versions at or below a time.
+/// Returns the bounds of one row key's versions at or before a time.
 #[must_use]
 pub fn row_versions(table: TableId, row: &[u8], time: HybridTime) -> (Vec<u8>, Vec<u8>) {
     (version(table, row, time, SourceTabletId(0)), past_row(table, row))
 }
 
-/// Above every version of a key, below those of the next.
+/// Returns a bound after every version of a row key, and before those of the next key.
 #[must_use]
 pub fn past_row(table: TableId, row: &[u8]) -> Vec<u8> {
     let mut out = version(table, row, HybridTime::MIN, SourceTabletId(u32::MAX));
@@ -422,7 +421,7 @@ pub fn wal_reader(name: &str) -> Vec<u8> {
     out
 }
 
-/// Takes keys apart from the front; `None` where they are too short.
+/// Parses a key from the front. Each method returns `None` if the key is too short.
 pub struct KeyReader<'a>(pub &'a [u8]);
 
 impl KeyReader<'_> {
@@ -436,12 +435,10 @@ impl KeyReader<'_> {
         self.take::<1>().map(|[byte]| byte)
     }
 
-    /// The next 32-bit number.
     pub fn u32(&mut self) -> Option<u32> {
         self.take().map(u32::from_be_bytes)
     }
 
-    /// The next 64-bit number.
     pub fn u64(&mut self) -> Option<u64> {
         self.take().map(u64::from_be_bytes)
     }
@@ -452,7 +449,7 @@ impl KeyReader<'_> {
     }
 }
 
-/// A version's key, taken apart.
+/// A parsed version key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct VersionKey<'a> {
     pub table: TableId,
@@ -463,14 +460,14 @@ pub struct VersionKey<'a> {
 }
 
 impl<'a> VersionKey<'a> {
-    /// Whether two keys of versions differ in time and stream at most.
+    /// Whether two version keys differ in nothing but time and stream.
     #[must_use]
-    pub fn are_of_one_row(one: &[u8], other: &[u8]) -> bool {
-        let row = one.len().saturating_sub(size_of::<HybridTime>() + size_of::<SourceTabletId>());
-        one.len() == other.len() && one[..row] == other[..row]
+    pub fn is_same_row(one: &[u8], other: &[u8]) -> bool {
+        let prefix_len = one.len().saturating_sub(size_of::<HybridTime>() + size_of::<SourceTabletId>());
+        one.len() == other.len() && one[..prefix_len] == other[..prefix_len]
     }
 
-    /// Takes a key apart; `None` if it is not a version's.
+    /// Parses a version key. Returns `None` for any other key.
     #[inline]
     #[must_use]
     pub fn parse(bytes: &'a [u8]) -> Option<Self> {
@@ -483,10 +480,10 @@ impl<'a> VersionKey<'a> {
     }
 }
 
-/// Whether bytes are a [`crate::record::Key`]: every column ends itself, so no key is the beginning of another.
+/// Whether the bytes are a valid [`crate::record::Key`]: every column is terminated, so no key is a prefix of another.
 #[must_use]
-pub fn ends_itself(key: &[u8]) -> bool {
-    let key = Key::unmarked(key);
+pub fn is_well_formed(key: &[u8]) -> bool {
+    let key = Key::strip_content_prefix(key);
     let mut at = 0;
     let mut column_open = false;
     while let Some(&byte) = key.get(at) {
@@ -511,47 +508,47 @@ mod tests {
 
     #[test]
     fn golden_keys() {
-        let of = BranchId { stream: SourceTabletId(2), opened: OpId::new(3, 4) };
-        assert_eq!(KeyKind::Binding.only(), [1]);
-        assert_eq!(mark(SourceTabletId(7)), [2, 0, 0, 0, 7]);
-        assert_eq!(KeyKind::Applied.only(), [3]);
+        let id = BranchId { stream: SourceTabletId(2), opened: OpId::new(3, 4) };
+        assert_eq!(KeyKind::Binding.single_key(), [1]);
+        assert_eq!(watermark(SourceTabletId(7)), [2, 0, 0, 0, 7]);
+        assert_eq!(KeyKind::Applied.single_key(), [3]);
         assert_eq!(schema(TableId(1), 2), [4, 0, 0, 0, 1, 0, 0, 0, 2]);
-        let cut = Truncation { time: HybridTime::from_u64(5), position: LogPosition(6), number: 9 };
+        let truncated_at = Truncation { time: HybridTime::from_u64(5), position: LogPosition(6), xid: 9 };
         let expected = [5, 0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 6];
-        assert_eq!(truncation(TableId(1), SourceTabletId(2), cut), expected);
-        assert_eq!(KeyKind::Horizon.only(), [6]);
+        assert_eq!(truncation(TableId(1), SourceTabletId(2), truncated_at), expected);
+        assert_eq!(KeyKind::Horizon.single_key(), [6]);
         let (table, stream) = (TableId(1), SourceTabletId(2));
         assert_eq!(switch(table, stream, LogPosition(6)), [12, 0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 6]);
         assert_eq!(copying(table, stream), [13, 0, 0, 0, 1, 0, 0, 0, 2]);
-        assert_eq!(arrived(table, stream), [19, 0, 0, 0, 1, 0, 0, 0, 2]);
+        assert_eq!(early_copy(table, stream), [19, 0, 0, 0, 1, 0, 0, 0, 2]);
         let expected = [20, 0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 5];
-        assert_eq!(seen(table, stream, HybridTime::from_u64(5)), expected);
+        assert_eq!(copy_snapshot(table, stream, HybridTime::from_u64(5)), expected);
         let expected = [14, 0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 5, b'k', 0, 1];
-        assert_eq!(unfilled(table, stream, HybridTime::from_u64(5), b"k\0\x01"), expected);
-        let beside_key = beside(table, stream, HybridTime::from_u64(5), b"k\0\x01");
-        assert_eq!(beside_key, [&[18][..], &expected[1..]].concat());
-        let (from, below) = all_beside(table, stream);
-        assert!(from < beside_key && beside_key < below && below < part(KeyKind::Beside, table, SourceTabletId(3), 0));
-        let (from, below) = all_unfilled(table, stream);
+        assert_eq!(pending_fill(table, stream, HybridTime::from_u64(5), b"k\0\x01"), expected);
+        let reinsert_key = pending_reinsert(table, stream, HybridTime::from_u64(5), b"k\0\x01");
+        assert_eq!(reinsert_key, [&[18][..], &expected[1..]].concat());
+        let (from, below) = pending_reinsert_bounds(table, stream);
+        assert!(from < reinsert_key && reinsert_key < below && below < part_prefix(KeyKind::PendingReinsert, table, SourceTabletId(3), 0));
+        let (from, below) = pending_fill_bounds(table, stream);
         assert!(
             from < expected.to_vec()
                 && below > expected.to_vec()
-                && below < part(KeyKind::Unfilled, table, SourceTabletId(3), 0)
+                && below < part_prefix(KeyKind::PendingFill, table, SourceTabletId(3), 0)
         );
         let branch_key = [0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 4];
-        assert_eq!(partly_applied(of), [&[7][..], &branch_key].concat());
-        assert_eq!(rolled_back(of), [&[8][..], &branch_key].concat());
+        assert_eq!(partly_applied(id), [&[7][..], &branch_key].concat());
+        assert_eq!(rolled_back(id), [&[8][..], &branch_key].concat());
         assert_eq!(writer(TableId(1), SourceTabletId(2)), [9, 0, 0, 0, 1, 0, 0, 0, 2]);
-        assert_eq!(twice(TableId(1), b"k\0\x01"), [10, 0, 0, 0, 1, b'k', 0, 1]);
-        assert_eq!(provisional(of, 9), [&[16][..], &branch_key, &[0, 0, 0, 9]].concat());
+        assert_eq!(double_write(TableId(1), b"k\0\x01"), [10, 0, 0, 0, 1, b'k', 0, 1]);
+        assert_eq!(provisional(id, 9), [&[16][..], &branch_key, &[0, 0, 0, 9]].concat());
         let expected = [17, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 8, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 1];
         assert_eq!(chunk(SourceTabletId(2), 8, 7, 1), expected);
         let expected = [32, 0, 0, 0, 1, b'k', 0, 1, 255, 255, 255, 255, 255, 255, 255, 250, 0, 0, 0, 2];
         assert_eq!(version(TableId(1), b"k\0\x01", HybridTime::from_u64(5), SourceTabletId(2)), expected);
         assert_eq!(wal(258), [48, 0, 0, 0, 0, 0, 0, 1, 2]);
         assert_eq!(wal_reader("a"), [49, b'a']);
-        assert_eq!(KeyKind::WalEnd.only(), [50]);
-        assert_eq!(KeyKind::AppliedAtServer.only(), [11]);
+        assert_eq!(KeyKind::WalEnd.single_key(), [50]);
+        assert_eq!(KeyKind::AppliedAtServer.single_key(), [11]);
     }
 
     #[test]
@@ -566,12 +563,12 @@ mod tests {
     }
 
     #[test]
-    fn only_whole_keys_end_themselves() {
+    fn only_complete_keys_are_well_formed() {
         for columns in [vec![&b"a"[..]], vec![&b""[..], b"\0"], vec![&b"\0\0x"[..], b"b"]] {
-            assert!(ends_itself(&Key::from_columns(columns).0));
+            assert!(is_well_formed(&Key::from_columns(columns).0));
         }
         for broken in [&b""[..], b"a", b"a\0", b"a\0\x02", b"a\0\x01b"] {
-            assert!(!ends_itself(broken), "{broken:?}");
+            assert!(!is_well_formed(broken), "{broken:?}");
         }
     }
 }

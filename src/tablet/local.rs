@@ -1,4 +1,4 @@
-//! What a tablet is asked of the tables of one's own.
+//! A tablet's request and response types for local tables.
 
 use super::{ReadPage, TabletError};
 use crate::coordinator::ReadPoint;
@@ -9,47 +9,47 @@ use serde::Serialize;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LocalRead {
     pub table: TableId,
-    /// The time says what is seen. The position is only waited for: no commit above it wrote these rows at or below that time.
+    /// The time determines what is visible. The position is only waited for: no later commit wrote these rows at or before that time.
     pub at: ReadPoint,
     pub rows: LocalRows,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LocalRows {
-    /// The version that each of these shows, in their order, deletes included; without its row unless `whole`.
-    Keys { keys: Vec<Key>, whole: bool },
+    /// The visible version of each key, in the given order, including deletes. Row contents are omitted unless `with_rows` is set.
+    Keys { keys: Vec<Key>, with_rows: bool },
     /// A page of rows, in key order.
     Range { range: KeyRange, max_rows: usize, max_bytes: usize },
 }
 
-/// Each bound is a key, or its first columns.
+/// A range of keys. Each bound is a key or its leading columns.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct KeyRange {
     pub from: Key,
-    /// In the place of `from`: the last key of the page before.
+    /// The last key of the previous page. Overrides `from`.
     pub after: Option<Key>,
     pub below: Option<Key>,
 }
 
-/// One step of collecting at once.
+/// One step of an on-demand garbage collection.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TrimStep {
-    /// The tablet waits until it has heard the log up to here.
-    pub heard: LogPosition,
-    /// What the step before answered; empty at first.
+    /// The tablet waits until it has received the transaction log up to this position.
+    pub wait_for: LogPosition,
+    /// The resume key that the previous step returned. Empty for the first step.
     pub from: Bytes,
 }
 
-/// What was collected, and what is left beside the rows as they are now.
+/// How much was garbage-collected, and how many versions remain besides the current rows.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Trimmed {
     pub versions: u64,
     pub bytes: u64,
-    /// Versions that `max_versions` and the duration keep.
+    /// Versions retained because of `max_versions` or the retention period.
     pub recent: u64,
-    /// Versions that would go if nobody needed them.
+    /// Versions retained only because something still needs them.
     pub pinned: u64,
-    /// Who that is, for people. A tablet leaves out the leader's snapshots.
+    /// Human-readable descriptions of what pins them. A tablet omits the transaction leader's snapshots.
     pub pinned_by: Vec<String>,
 }
 
@@ -82,7 +82,7 @@ impl From<ReadPage> for PackedRows {
 }
 
 impl From<&PackedRows> for ReadPage {
-    /// Of a table of one's own.
+    /// Converts rows of a local table.
     fn from(packed: &PackedRows) -> Self {
         let key = |row: PackedRow<'_>| Key(Bytes::copy_from_slice(row.key));
         let versioned = |row: PackedRow<'_>| super::VersionedRow {

@@ -1,4 +1,4 @@
-//! The engine that forgets: the same rules over a map in memory, for tests and as what the embedded one is held against.
+//! The non-durable engine: the same rules on an in-memory map. Used in tests, and as the reference for the embedded engine.
 
 use super::TabletError;
 use super::engine::{Engine, TabletOptions, Worker, start};
@@ -10,14 +10,14 @@ use std::sync::Arc;
 
 type Map = BTreeMap<(Space, Vec<u8>), Bytes>;
 
-/// A map in memory.
+/// An in-memory store.
 #[derive(Clone, Default, Debug)]
 pub struct MemoryStore {
     map: Arc<RwLock<Arc<Map>>>,
 }
 
 impl MemoryStore {
-    fn now(&self) -> Arc<Map> {
+    fn current(&self) -> Arc<Map> {
         Arc::clone(&self.map.read())
     }
 }
@@ -42,11 +42,11 @@ impl Read for MemoryStore {
     type Slice = Bytes;
 
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StoreFailed> {
-        MemoryView(self.now()).get(space, key)
+        MemoryView(self.current()).get(space, key)
     }
 
     fn scan<'a>(&'a self, space: Space, from: &[u8], below: &[u8]) -> impl Iterator<Item = Scanned<Self>> + use<'a> {
-        let entries: Vec<_> = MemoryView(self.now()).scan(space, from, below).collect();
+        let entries: Vec<_> = MemoryView(self.current()).scan(space, from, below).collect();
         entries.into_iter()
     }
 }
@@ -55,7 +55,7 @@ impl Store for MemoryStore {
     type View = MemoryView;
 
     fn view(&self) -> MemoryView {
-        MemoryView(self.now())
+        MemoryView(self.current())
     }
 
     fn write(&self, batch: StoreBatch) -> Result<(), StoreFailed> {
@@ -75,15 +75,14 @@ impl Store for MemoryStore {
     }
 
     fn bytes(&self) -> u64 {
-        self.now().iter().map(|((_, key), value)| (key.len() + value.len()) as u64).sum()
+        self.current().iter().map(|((_, key), value)| (key.len() + value.len()) as u64).sum()
     }
 }
 
-/// A tablet over a store in memory, and the workers that the caller runs on threads of their own. A tablet made from a
-/// clone of the store goes on where another stopped, as if its process had started again.
+/// Opens a tablet on an in-memory store. Also returns the workers, which the caller runs on dedicated threads. A tablet opened on a clone of the store resumes where the previous one stopped, as if its process had restarted.
 ///
 /// # Errors
-/// [`TabletError::Poisoned`] when the store holds what cannot be read.
+/// [`TabletError::Poisoned`] if the store contains unreadable data.
 pub fn open(store: MemoryStore, options: TabletOptions) -> Result<(Engine<MemoryStore>, Vec<Worker>), TabletError> {
     let (engines, workers) = start(vec![("memory".to_owned(), store)], options)?;
     let engine = engines.into_iter().next().ok_or_else(|| TabletError::Refused("no tablet was asked for".into()))?;

@@ -1,13 +1,8 @@
-//! Replica tablets: the contract, its engines, and how it is served.
+//! Replica tablets: the interface, its storage engines, and the gRPC services.
 //!
-//! A tablet stores writes of undecided transactions as **provisional records**, keyed by branch, and turns them into
-//! **versions** when it hears the decision. Nothing on a provisional record or version says "committed": the tablet
-//! hears decisions in log order, and a read names the log position it is to see ([`ReadPoint`]), so a tablet that has
-//! not heard the log up to there waits. Therefore a read point fixed before the first tablet is read shows every
-//! tablet exactly the transactions decided at or below it (rule "one commit").
+//! A tablet stores the writes of undecided transactions as **provisional records**, keyed by branch, and turns them into **versions** when it receives the decision. Neither carries a "committed" flag. Instead, the tablet receives decisions in log order, and each read names the transaction log position that it must see ([`ReadPoint`]) and waits until the tablet has received the log up to there. A read point that is fixed before the first tablet is read therefore sees, on every tablet, exactly the transactions decided at or before it (rule "one commit").
 //!
-//! Two orders meet here. Writes of one stream come in the stream's order, each batch naming the position that it
-//! follows (rule "exactly once"). Decisions come in log order, each batch naming the log position that it follows.
+//! A tablet's input is ordered in two ways. The writes of one stream arrive in stream order, and each batch names the position that it follows (rule "exactly once"). Decisions arrive in log order, and each batch names the log position that it follows.
 
 pub mod cdc_service;
 pub mod change_log;
@@ -20,18 +15,18 @@ pub mod grpc;
 pub mod keys;
 mod local;
 pub mod memory;
-pub mod pieces;
+pub mod fragments;
 pub mod positions;
 pub mod postgres;
 pub mod schema;
 pub mod server;
 pub mod store;
 
-pub use crate::coordinator::{Applied, Decided, ReadPoint, ReleaseId, TableSwitch, Work};
+pub use crate::coordinator::{Applied, Decided, ReadPoint, JointCommitId, TableSwitch, Work};
 use crate::problem::{Kind, Problem, Server};
 pub use crate::record::{Adopt, BranchWrites, ChunkBatch, Conflict, DropChunks, FillRequest, ProvisionalBatch};
 use crate::record::{
-    Epoch, HybridTime, Key, LocalBatch, LogPosition, OpId, PackedRows, ReplicaTabletId, Row, Seen, SourceTabletId,
+    Epoch, HybridTime, Key, LocalBatch, LogPosition, OpId, PackedRows, ReplicaTabletId, Row, XidSnapshot, SourceTabletId,
     TableId, TableSchema, TransactionId,
 };
 use async_trait::async_trait;
@@ -39,87 +34,83 @@ use bytes::Bytes;
 pub use local::{KeyRange, LocalRead, LocalRows, TrimStep, Trimmed};
 use std::sync::Arc;
 
-/// How most calls on a tablet end.
+/// The result of most tablet calls.
 pub(crate) type Result<T = (), E = TabletError> = std::result::Result<T, E>;
 
-/// What a tablet holds of one stream.
+/// A stream's watermark: how far a tablet has stored the stream, and its highest puller epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct StreamMark {
+pub struct StreamWatermark {
     pub stream: SourceTabletId,
-    /// The highest position stored durably; records at or below it are dropped.
+    /// The highest durably stored position. Records at or before it are ignored.
     pub stored: OpId,
-    /// The highest puller epoch seen; batches of a lower one are refused.
+    /// The highest puller epoch seen. Batches with a lower epoch are rejected.
     pub puller: Epoch,
 }
 
-/// What a tablet answers to a new owner.
+/// A tablet's response to a new owner's announcement.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Announced {
-    /// Its marks, one a stream that ever wrote to it, by stream.
-    pub marks: Vec<StreamMark>,
-    /// It has heard the log up to here; reads up to here do not wait.
-    pub heard: LogPosition,
-    /// It has applied the log up to here *durably*.
+    /// One watermark for each stream that has ever written to the tablet, sorted by stream.
+    pub watermarks: Vec<StreamWatermark>,
+    /// The tablet has received the transaction log up to this position, so reads up to it do not wait.
+    pub received: LogPosition,
+    /// The tablet has *durably* applied the transaction log up to this position.
     pub applied: LogPosition,
 }
 
-/// The log that a tablet belongs to, and what it has seen of it.
+/// The transaction log that a tablet belongs to, and how much of it the tablet has received.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LogBinding {
     pub log_id: String,
-    /// The highest epoch.
+    /// The highest owner epoch seen.
     pub owner: Epoch,
-    pub heard: LogPosition,
+    pub received: LogPosition,
 }
 
-/// A batch is durable.
+/// The confirmation that a provisional batch is durable.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Stored {
-    /// The position now held for the stream.
-    pub mark: OpId,
-    /// The conflicts asked for.
+    /// The position up to which the stream is now stored.
+    pub watermark: OpId,
+    /// The batch's conflicts, if they were requested.
     pub conflicts: Vec<Conflict>,
 }
 
-/// Rows of a copy for one tablet: they become versions at once, at the copy's base, and stay unseen until the tablet hears
-/// that they are shown ([`TableSwitch::Shown`]). Each attempt has a base of its own, so a copier that was replaced does no harm.
+/// A batch of copied rows for one tablet. The rows become versions immediately, at the copy's base time, and stay hidden until the tablet receives [`TableSwitch::Shown`]. Each attempt has its own base, so a copier that has been replaced does no harm.
 #[derive(Clone, PartialEq, Debug)]
 pub struct CopyBatch {
-    /// The stream whose server the rows come from.
+    /// The stream whose source server the rows were read from.
     pub stream: SourceTabletId,
     pub owner: Epoch,
     /// The hybrid time of the rows.
     pub base: HybridTime,
-    /// The base is a time of the source's. A transaction may have committed at it, and a copy that begins again keeps it: its rows
-    /// are the same.
+    /// Whether the base is a time of the source's clock. If so, a transaction may have committed at exactly that time, and a restarted copy reuses the base because its rows are the same.
     pub at_source_time: bool,
-    /// Last batch of the copy at this tablet: cells that waited for the rows of this copy are filled now.
+    /// Whether this is the copy's last batch for this tablet. If so, cells that were waiting for the copied rows are filled.
     pub last: bool,
-    /// How many rows of this copy the tablet was sent before; `None` from a sender that does not count them.
+    /// How many rows of this copy were sent to the tablet before this batch, or `None` if the sender does not count them.
     pub follows: Option<u64>,
-    /// What the copy's snapshot sees of the transactions that the stream carries: their writes do not count above it.
-    pub seen: Seen,
+    /// Which of the stream's transactions the copy's snapshot includes. Their writes are not applied on top of the copy.
+    pub seen: XidSnapshot,
     pub schema: TableSchema,
     pub rows: Vec<(Key, Row)>,
 }
 
-/// A run of decisions for one tablet, in log order.
+/// A sequence of decisions for one tablet, in log order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ApplyBatch {
     pub owner: Epoch,
-    /// The log position that this batch follows at this tablet: what it has heard before.
+    /// The log position that this batch follows: how far the tablet must have received the transaction log.
     pub follows: LogPosition,
-    /// Every decision at or below this one that concerns this tablet is in this batch or an earlier one.
+    /// Every decision for this tablet at or before this position is in this batch or an earlier one.
     pub through: LogPosition,
-    /// The newest safe point at or below `through` that rests on nothing but what the tablet was told, for its own WAL and
-    /// for collection.
+    /// The newest safe read point at or before `through` that depends only on decisions already sent to the tablet. Used for the tablet's WAL and for garbage collection.
     pub safe: Option<ReadPoint>,
-    /// Whether a key has one writer, because no clock orders two. Then a stream that puts a row under a key where another
-    /// stream's is, is refused from then on ([`TabletError::WrittenTwice`]), and a delete removes its own stream's row only.
+    /// Whether each key may have only one writer, because no common clock orders two. If so, a stream that puts a row under a key where another stream has one is rejected from then on ([`TabletError::WrittenTwice`]), and a delete removes only its own stream's row.
     pub one_writer: bool,
-    /// Parts of tables whose missing rows come with a copy that the log asks for in a later entry: nobody sees them before.
+    /// Table parts whose missing rows will be supplied by a copy that a later log entry requests. No reader sees those rows before then.
     pub awaited: Vec<(TableId, SourceTabletId)>,
-    /// The work, positions rising.
+    /// The decisions, in ascending order of position.
     pub work: Vec<Decided>,
 }
 
@@ -129,12 +120,11 @@ pub struct ReadRequest {
     pub table: TableId,
     pub at: ReadPoint,
     pub key: Option<Key>,
-    /// Only keys above this one: the last key of the page before.
+    /// Restricts the read to keys after this one, the last key of the previous page.
     pub after: Option<Key>,
-    /// Every version at or below the read point, newest first in each key, deletes included, instead of the newest. Of
-    /// one key (`key`) only the newest that fit in `max_bytes`; then `more_after` says that there are older ones.
+    /// Whether to return every version up to the read point (newest first for each key, including deletes) instead of only the newest. For a single `key`, only the newest versions that fit in `max_bytes` are returned, and `more_after` indicates that older ones exist.
     pub history: bool,
-    /// About how many bytes to answer at most; at least one row if there is one.
+    /// The approximate size limit of the response. At least one row is returned if there is one.
     pub max_bytes: usize,
 }
 
@@ -142,13 +132,13 @@ pub struct ReadRequest {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct VersionedRow {
     pub key: Key,
-    /// The row; `None` is a delete, which only a history shows.
+    /// The row, or `None` for a delete, which only a history read returns.
     pub row: Option<Row>,
     /// The commit's hybrid time.
     pub time: HybridTime,
     /// The decision's log position; 0 for copied rows.
     pub position: LogPosition,
-    /// The stream it came from.
+    /// The stream that wrote it.
     pub stream: SourceTabletId,
 }
 
@@ -156,89 +146,86 @@ pub struct VersionedRow {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ReadPage {
     pub rows: Vec<VersionedRow>,
-    /// Set when there may be more: ask again with `after` set to this.
+    /// Set if there may be more rows. Pass it as `after` to read the next page.
     pub more_after: Option<Key>,
 }
 
-/// What a tablet holds, for status and metrics.
+/// A tablet's storage statistics, for status and metrics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct TabletStats {
     /// Branches with provisional records.
     pub provisional_branches: u64,
-    /// Provisional records (writes), those in staged chunks among them.
+    /// Provisional writes, including those in staged chunks.
     pub provisional_records: u64,
     pub provisional_bytes: u64,
-    /// Bytes on disk, all in all.
+    /// Total bytes on disk.
     pub disk_bytes: u64,
 }
 
-/// How a call on a tablet ended when it did not do what was asked.
+/// The error of a tablet call. "Determinate" means that the call's outcome is known.
 #[derive(Debug, Clone, thiserror::Error, PartialEq, Eq)]
 pub enum TabletError {
-    /// Determinate: the batch does not follow what is held; nothing was stored. Send what follows this position.
-    #[error("the tablet holds {held}, the batch follows {follows}")]
+    /// Determinate: the batch does not follow the stored position, and nothing was stored. Resend from the stored position.
+    #[error("the tablet holds {stored}, the batch follows {follows}")]
     OutOfOrder {
-        held: OpId,
+        stored: OpId,
         /// The position that the batch follows.
         follows: OpId,
     },
-    /// Determinate: the apply batch does not follow what was heard; nothing was done. Send what follows this position.
-    #[error("the tablet has heard the log up to {heard}, the batch follows {follows}")]
-    HeardOther {
-        /// What it has heard.
-        heard: LogPosition,
-        /// What the batch follows.
+    /// Determinate: the apply batch does not follow the received log position, and nothing was applied. Resend from that position.
+    #[error("the tablet has heard the log up to {received}, the batch follows {follows}")]
+    ApplyOutOfOrder {
+        /// How far the tablet has received the transaction log.
+        received: LogPosition,
+        /// The position that the batch follows.
         follows: LogPosition,
     },
-    /// Determinate: a higher epoch (of an owner, or of this stream's puller) was seen; nothing was done.
-    #[error("fenced: epoch {held} was seen")]
-    Fenced { held: Epoch },
-    /// Determinate: the chunk or the adoption does not match what is staged; the connection must start over.
+    /// Determinate: the tablet has seen a higher epoch (of an owner, or of this stream's puller). Nothing was done.
+    #[error("fenced: epoch {epoch} was seen")]
+    Fenced { epoch: Epoch },
+    /// Determinate: the chunk or the adoption does not match the staged chunks. The connection must be restarted.
     #[error("staged chunks do not match: {0}")]
     ChunksLost(String),
-    /// Determinate: the tablet can never do this (bound to another log, a malformed batch, an unknown table, …).
+    /// Determinate: the request can never succeed (wrong transaction log, malformed batch, unknown table, …).
     #[error("the tablet refuses: {0}")]
     Refused(Problem),
-    /// Determinate: a write of a decided transaction is refused where it is to go. It is tried again with the same batch, and
-    /// goes through once the cause is mended, or the transaction is skipped because somebody said so.
+    /// Determinate: the replica rejected a write of a decided transaction. The same batch is retried, and succeeds once the cause is fixed or an operator skips the transaction.
     #[error("{0}")]
     RefusedWrite(Box<RefusedWrite>),
-    /// Determinate: the first copies are refused where they are to go, whichever decisions come with them.
+    /// Determinate: the replica rejected the initial copies, regardless of which decisions accompany them.
     #[error("the tablet refuses: {0}")]
     RefusedCopies(Problem),
-    /// Determinate: a write needs a row that is not here, as those are not that came with a partition or by a wider filter, which
-    /// no source sends. A copy of the table has it, whose rows may then be waited for ([`ApplyBatch::awaited`]).
+    /// Determinate: a write needs a row that the tablet does not have, such as one that was added with a partition or by a wider row filter, which no source sends. A copy of the table supplies the row, and the write may then wait for it ([`ApplyBatch::awaited`]).
     #[error(
         "the row {key} of table {table} is not here, from which cells of stream {stream} are to be taken that did not change"
     )]
-    LacksRow {
+    MissingRow {
         stream: SourceTabletId,
         table: TableId,
-        /// The row's key, for people.
+        /// The row's key, in human-readable form.
         key: String,
     },
-    /// Determinate: this stream put a row under a key where another stream's row was, and nothing says which came first.
-    /// Nothing more is taken from it while that row is there.
+    /// Determinate: this stream put a row under a key where another stream had one, and their order is unknown. Nothing more is accepted from this stream while the other row exists.
     #[error("key {key} of {table} was written by stream {first} as well")]
     WrittenTwice {
         table: String,
-        /// The key, for people.
+        /// The key, in human-readable form.
         key: String,
-        /// Whose row was there.
+        /// The stream whose row already existed.
         first: SourceTabletId,
     },
-    /// Determinate: the read point lies below what the tablet still keeps apart.
-    #[error("the read point {asked} lies below {kept}, the oldest that is kept")]
+    /// Determinate: the read point is older than the oldest one that the tablet retains.
+    #[error("the read point {requested} lies below {oldest}, the oldest that is kept")]
     TooOld {
-        /// What was asked for.
-        asked: String,
-        /// The oldest that can be asked for.
-        kept: String,
+        /// The requested read point.
+        requested: String,
+        /// The oldest available read point.
+        oldest: String,
     },
-    /// It may have happened and it may not; ask again with the same batch, which the marks make harmless.
+    /// The outcome is unknown. Retry with the same batch: the watermarks make that harmless.
     #[error("the tablet did not answer: {0}")]
     Indeterminate(Problem),
-    /// An I/O error or a failed barrier: final for the process that holds the tablet (rule "failed barrier").
+    /// An I/O error or a failed sync. Fatal for the process that hosts the tablet (rule "failed barrier").
     #[error("the tablet's storage failed: {0}")]
     Poisoned(String),
 }
@@ -247,9 +234,9 @@ pub enum TabletError {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RefusedWrite {
     pub transaction: TransactionId,
-    /// Where its decision stands.
+    /// The log position of the transaction's decision.
     pub position: LogPosition,
-    /// Table and key of the row; empty where no single row is refused.
+    /// The row's table and key. Empty if the error is not about a single row.
     pub key: String,
     pub problem: Problem,
 }
@@ -265,12 +252,12 @@ impl std::fmt::Display for RefusedWrite {
 pub struct SkipEffects {
     /// The tables that it wrote to.
     pub tables: Vec<String>,
-    /// Later transactions that wrote rows which it wrote.
+    /// Later transactions that wrote some of the same rows.
     pub dependents: Vec<TransactionId>,
 }
 
 impl TabletError {
-    /// The error of the tablet with this name, as status reports it.
+    /// Converts the error to the problem that status reports for the named tablet.
     #[must_use]
     pub fn problem(&self, tablet: &str) -> Problem {
         let tablet = Server::tablet(tablet);
@@ -288,77 +275,70 @@ impl TabletError {
     }
 }
 
-/// One moment of a table, read page by page.
+/// A snapshot of a table, read page by page.
 #[async_trait]
 pub trait TabletSnapshot: Send {
-    /// The next rows, in key order; none once all of them were given.
+    /// Returns the next rows in key order, or none at the end.
     async fn next(&mut self) -> Result<Vec<VersionedRow>, TabletError>;
 }
 
-/// The log's word on releases (see [`ReleaseId`]).
+/// Access to the joint commit decisions in the transaction log (see [`JointCommitId`]).
 #[async_trait]
-pub trait Releases: Send + Sync {
-    /// The last release of a tablet that was decided; everything that was said of it before is durable then.
+pub trait JointCommitLog: Send + Sync {
+    /// Returns the tablet's last decided joint commit. When it returns, everything submitted for the tablet earlier is durable.
     ///
     /// # Errors
-    /// The log has another owner, or is not reached.
-    async fn last(&self, tablet: ReplicaTabletId) -> Result<Option<ReleaseId>, TabletError>;
+    /// The transaction log has another owner, or is unreachable.
+    async fn last(&self, tablet: ReplicaTabletId) -> Result<Option<JointCommitId>, TabletError>;
 
-    /// Decides a release that every server has prepared, and answers once that is durable.
+    /// Decides a joint commit that every server has prepared, and returns once the decision is durable.
     ///
     /// # Errors
-    /// Indeterminate: [`Releases::last`] says what came of it.
+    /// The outcome is indeterminate: [`JointCommitLog::last`] resolves it.
     async fn decide(
         &self,
         tablet: ReplicaTabletId,
-        release: ReleaseId,
+        joint_commit: JointCommitId,
         through: LogPosition,
     ) -> Result<(), TabletError>;
 }
 
-/// The leader of one replica tablet. Calls may come from many tasks at once; batches of one stream come one after
-/// another, and so do apply batches. A call that its caller drops has happened whole or not at all.
+/// The leader of one replica tablet. Many tasks may call it concurrently, but the batches of one stream are sent sequentially, and so are apply batches. A call that is cancelled takes effect completely or not at all.
 #[async_trait]
 pub trait TabletLeader: Send + Sync {
-    /// A new owner announces its epoch, *before* it reads what the tablet holds (rule "fencing"). Binds a new tablet to the log; a
-    /// tablet that is bound to another refuses.
+    /// Announces a new owner's epoch, which the owner must do *before* it reads the tablet's state (rule "fencing"). Binds a new tablet to the transaction log. A tablet that is bound to another log rejects the call.
     async fn announce(&self, log_id: &str, tablet: ReplicaTabletId, owner: Epoch) -> Result<Announced, TabletError>;
 
-    /// A puller of a stream announces its epoch, before each connection, and learns the mark held for its stream. Chunks
-    /// that earlier connections staged and nobody adopted are thrown away.
+    /// Announces a puller's epoch, before each connection, and returns its stream's watermark. Discards unadopted chunks that earlier connections staged.
     async fn announce_puller(
         &self,
         stream: SourceTabletId,
         owner: Epoch,
         puller: Epoch,
-    ) -> Result<StreamMark, TabletError>;
+    ) -> Result<StreamWatermark, TabletError>;
 
-    /// Stores provisional records; answers once they are durable, with the mark in the same atomic batch.
+    /// Stores provisional records and the watermark in one atomic batch, and returns once they are durable.
     async fn write_provisional(&self, batch: ProvisionalBatch) -> Result<Stored, TabletError>;
 
-    /// Stages a chunk. Its writes are filled already.
+    /// Stages a chunk, whose writes must already be filled.
     async fn stage_chunk(&self, chunk: ChunkBatch) -> Result<(), TabletError>;
 
-    /// Throws staged chunks away; none may be there. Need not last: whatever a crash brings back, the next puller's
-    /// announcement throws away.
+    /// Discards staged chunks, if there are any. This need not be durable: the next puller's announcement discards whatever a crash restores.
     async fn drop_chunks(&self, drop: DropChunks) -> Result<(), TabletError>;
 
-    /// The row with its unchanged cells filled. Everything that the stream carried before it must be stored here.
+    /// Returns the row with its unchanged cells filled. All earlier records of the stream must already be stored.
     async fn fill(&self, request: FillRequest) -> Result<Row, TabletError>;
 
-    /// Stores rows of a copy; all of them are durable once the last batch is answered. A tablet that has lost some by then
-    /// refuses the next batch by what it follows, and the copy begins again. Rows that a sender does not count are durable
-    /// when they are answered, because nobody would notice.
+    /// Stores rows of a copy. All of them are durable once the call for the last batch returns. A tablet that loses some before then detects the gap in the row count and rejects the next batch, which restarts the copy. If the sender does not count rows, a loss would go unnoticed, so each batch is durable when its call returns.
     async fn copy_rows(&self, batch: CopyBatch) -> Result<(), TabletError>;
 
-    /// Applies decisions. Idempotent by transaction: a branch that is gone was applied. It may answer that it has heard less than
-    /// it was told, and is then told the rest again: a large local transaction takes many calls.
+    /// Applies decisions. Idempotent per transaction: a branch that no longer exists has been applied. The returned position may be before the end of the batch, in which case the caller resends the rest: a large local transaction takes many calls.
     async fn apply(&self, batch: ApplyBatch) -> Result<Applied, TabletError>;
 
-    /// Reads a page of rows, waiting until the tablet has heard the log up to the read point.
+    /// Reads a page of rows, after waiting until the tablet has received the transaction log up to the read point.
     async fn read(&self, request: ReadRequest) -> Result<ReadPage, TabletError>;
 
-    /// As [`Self::read`], without a history.
+    /// Like [`Self::read`], but returns packed rows and does not support history reads.
     async fn read_packed(&self, request: ReadRequest) -> Result<PackedRows, TabletError> {
         self.read(request).await.map(PackedRows::from)
     }
@@ -368,84 +348,80 @@ pub trait TabletLeader: Send + Sync {
         Err(local::no_local_tables())
     }
 
-    /// Reads a table of one's own.
+    /// Reads a local table.
     async fn read_local(&self, _request: LocalRead) -> Result<PackedRows, TabletError> {
         Err(local::no_local_tables())
     }
 
-    /// Collects some versions of the tables of one's own now; answers where to go on, if there are more.
+    /// Runs one step of garbage collection on the local tables. Also returns the key to resume from, if there is more to do.
     async fn trim_local(&self, _step: TrimStep) -> Result<(Trimmed, Option<Bytes>), TabletError> {
         Err(local::no_local_tables())
     }
 
-    /// What it applies, as a change stream, if it keeps versions.
+    /// Returns the applied changes as a change stream, if the tablet stores versions.
     fn change_log(&self) -> Option<Arc<dyn change_log::ChangeLog>> {
         None
     }
 
-    /// Makes everything applied so far durable and says how far that is.
+    /// Makes everything applied so far durable, and returns the position reached.
     async fn sync(&self) -> Result<Applied, TabletError>;
 
-    /// What the tablet holds.
+    /// Returns storage statistics.
     async fn stats(&self) -> Result<TabletStats, TabletError>;
 
-    /// The log that it belongs to; `None` before any owner has announced itself. Changes nothing.
+    /// Returns the transaction log that the tablet belongs to, or `None` if no owner has announced itself yet. Read-only.
     async fn binding(&self) -> Result<Option<LogBinding>, TabletError> {
         Err(TabletError::Refused("it does not say which log it belongs to".into()))
     }
 
-    /// Gives up the transaction that [`TabletError::RefusedWrite`] named, with the next [`Self::apply`]; answers which of
-    /// the transactions decided after it wrote rows that it wrote, as far as they were handed over.
+    /// Skips the transaction that [`TabletError::RefusedWrite`] named, in the next [`Self::apply`]. Returns the later transactions that wrote the same rows, among those that the tablet has been given so far.
     async fn skip(&self, transaction: TransactionId) -> Result<SkipEffects, TabletError> {
         Err(TabletError::Refused(format!("it refuses no transaction, and {transaction} is not to be skipped").into()))
     }
 
-    /// Where the decisions on its releases are put; told by an owner before it announces itself. A tablet that makes visible
-    /// at one place has none.
-    fn release_through(&self, _releases: Arc<dyn Releases>) {}
+    /// Sets where joint commit decisions are recorded. An owner calls this before it announces itself. A tablet that makes rows visible on a single server has no joint commits.
+    fn set_joint_commit_log(&self, _log: Arc<dyn JointCommitLog>) {}
 
-    /// The names of the streams whose transactions it is told in their order; told by an owner before it announces itself. A
-    /// tablet whose readers do not ask untorn tells them how far each is.
-    fn name_streams(&self, _names: &[(SourceTabletId, String)]) {}
+    /// Sets the names of the streams whose transactions the tablet receives in stream order. An owner calls this before it announces itself. A tablet whose readers bypass untorn uses the names to publish each stream's progress.
+    fn set_stream_names(&self, _names: &[(SourceTabletId, String)]) {}
 
-    /// Does what nobody waits for yet, for as long as its owner polls it; whoever drops it loses nothing but that work.
-    async fn work_ahead(&self) {
+    /// Runs background work for as long as the owner polls the future. Dropping the future loses only that work.
+    async fn run_background_work(&self) {
         std::future::pending().await
     }
 
-    /// Opens the table in which its readers look up the sources' positions, once it shows anything. `None` if they ask untorn.
+    /// Opens the table in which readers look up the sources' positions, waiting until the tablet has made something visible. Returns `None` if readers go through untorn.
     async fn position_table(&self) -> Option<Result<Box<dyn positions::PositionTable>, String>> {
         None
     }
 
-    /// Whether its readers see the log up to here. Those who bring a read point always do: they wait for it.
-    fn shows(&self, _position: LogPosition) -> bool {
+    /// Whether readers see the transaction log up to this position. Always true if readers supply a read point, because they wait for it.
+    fn is_visible_through(&self, _position: LogPosition) -> bool {
         true
     }
 
-    /// Whether it keeps versions, so that [`Self::read`] serves any read point; else it is read by [`Self::freeze`].
+    /// Whether the tablet stores versions, so that [`Self::read`] serves any read point. Otherwise use [`Self::snapshot`].
     fn keeps_versions(&self) -> bool {
         true
     }
 
-    /// Whether its readers are served anything yet: one that keeps no versions shows nothing before the first cut.
-    fn is_shown(&self) -> bool {
+    /// Whether the tablet serves readers yet. One that stores no versions makes nothing visible before the first cut.
+    fn is_readable(&self) -> bool {
         true
     }
 
-    /// Tables whose rows a crash took from its readers: they are to be copied again.
+    /// Returns the tables that a crash emptied, which must be copied again.
     fn emptied_tables(&self) -> Vec<String> {
         Vec::new()
     }
 
-    /// Waits until these are others, and answers them.
-    async fn other_emptied(&self, _known: &[String]) -> Vec<String> {
+    /// Waits until the emptied tables differ from the known ones, and returns them.
+    async fn wait_for_emptied_change(&self, _known: &[String]) -> Vec<String> {
         std::future::pending().await
     }
 
-    /// Holds one moment of a table at or after a log position, of a tablet that keeps no versions: all of its rows, or those
-    /// of some keys.
-    async fn freeze(
+    /// Takes a snapshot of a table at or after a log position, on a tablet that stores no versions. The snapshot covers all rows, or only the given keys.
+    async fn snapshot(
         &self,
         table: TableSchema,
         at: LogPosition,
@@ -456,7 +432,7 @@ pub trait TabletLeader: Send + Sync {
         ))
     }
 
-    /// Its tables, if somebody else defines them: those of a PostgreSQL server.
+    /// Returns access to the table definitions if they are managed externally, as on a PostgreSQL server.
     fn schema(&self) -> Option<&dyn schema::ReplicaSchema> {
         None
     }

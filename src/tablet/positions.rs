@@ -1,17 +1,17 @@
-//! Readers who do not ask untorn wait for a source's position at the replica itself.
+//! Source positions for readers that bypass untorn and wait for a position at the replica itself.
 
 use crate::coordinator::SourcePositions;
 use crate::record::LogPosition;
 use async_trait::async_trait;
 
-/// Where they look positions up. After an error it is of no further use.
+/// The table in which those readers look up positions. Unusable after an error.
 #[async_trait]
 pub trait PositionTable: Send {
-    /// Readers see the log up to here.
-    fn shown(&self) -> LogPosition;
+    /// Returns the log position up to which transactions are visible to readers.
+    fn visible_position(&self) -> LogPosition;
 
-    /// Whether a reader waits right now.
-    async fn is_awaited(&mut self) -> Result<bool, String>;
+    /// Whether a reader is currently waiting.
+    async fn has_waiters(&mut self) -> Result<bool, String>;
 
     async fn write(&mut self, positions: &SourcePositions) -> Result<(), String>;
 }

@@ -1,4 +1,4 @@
-//! A tablet server: tablets and their change records on one listener.
+//! A tablet server, which serves tablets and their change records on one listener.
 
 use super::cdc_service::cdc_service;
 use super::change_log::ChangeLog;
@@ -12,8 +12,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tonic::service::Routes;
 
-/// Serves `TabletService` of these tablets, and `CdcService` of this log where there is one, until `shutdown` is ready;
-/// then takes no new calls and returns when those in work have ended, at the latest after [`DRAIN_MS`].
+/// Serves `TabletService` for the tablets, and `CdcService` for the change log if there is one, until `shutdown` completes. Then stops accepting calls, and returns when those in progress have finished, or after [`DRAIN_MS`] at the latest.
 ///
 /// # Errors
 /// The listener failed.
@@ -33,7 +32,7 @@ pub async fn serve(
     });
     let mut server = pin!(server);
     tokio::select! {
-        ended = &mut server => return ended,
+        result = &mut server => return result,
         () = shutdown => drop(drain),
     }
     tokio::time::timeout(Duration::from_millis(DRAIN_MS), server).await.unwrap_or(Ok(()))

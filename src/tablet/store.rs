@@ -1,23 +1,22 @@
-//! What a tablet needs of its storage: ordered bytes, atomic batches, one durability barrier. The rules of a tablet are
-//! written once above this; [`super::memory`] and [`super::embedded`] are its two implementations.
+//! The storage interface of a tablet: ordered keys, atomic batches, and one sync. The tablet's rules are implemented once on top of it. [`super::memory`] and [`super::embedded`] are its two implementations.
 
 use super::TabletError;
 
-/// The parts of a tablet's storage, which differ in how their data lives.
+/// The keyspaces of a tablet's storage, separated by the lifetime of their data.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Space {
-    /// Marks, epochs, provisional records, chunks: written once, deleted soon.
+    /// Watermarks, epochs, provisional records and chunks: written once, deleted soon.
     Undecided,
-    /// Versions of rows: they stay.
+    /// Row versions: long-lived.
     Versions,
-    /// The tablet's own WAL: written in order, trimmed from its start.
+    /// The tablet's WAL: appended in order, trimmed from the start.
     Wal,
 }
 
-/// Changes that happen all or not at all.
+/// Changes that are written atomically.
 #[derive(Clone, Default, Debug)]
 pub struct StoreBatch {
-    /// Key and new value, in order; `None` deletes.
+    /// Keys and their new values, in order. `None` deletes the key.
     pub changes: Vec<(Space, Vec<u8>, Option<Vec<u8>>)>,
     /// Bytes of keys and values.
     pub bytes: usize,
@@ -36,14 +35,14 @@ impl StoreBatch {
         self.changes.push((space, key, Some(value)));
     }
 
-    /// Deletes a key; deleting what is not there changes nothing.
+    /// Deletes a key. Deleting a missing key has no effect.
     pub fn delete(&mut self, space: Space, key: Vec<u8>) {
         self.bytes += key.len();
         self.changes.push((space, key, None));
     }
 }
 
-/// The storage failed: what, and where. Final for the process (rule "failed barrier").
+/// A storage failure, with its cause and location. Fatal for the process (rule "failed barrier").
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{0}")]
 pub struct StoreFailed(pub String);
@@ -56,21 +55,18 @@ impl From<StoreFailed> for TabletError {
 
 /// A key and its value.
 pub type KeyValue<T> = (<T as Read>::Slice, <T as Read>::Slice);
-/// What a scan hands out.
+/// An item of a scan.
 pub type Scanned<T> = Result<KeyValue<T>, StoreFailed>;
 
-/// Reading, of the newest state or of a frozen one.
+/// Read access to the current state of a store, or to a snapshot.
 pub trait Read {
-    /// Bytes as the store hands them out.
+    /// The byte buffer type that the store returns.
     type Slice: AsRef<[u8]>;
 
-    /// The value of a key.
-    ///
-    /// # Errors
-    /// When the storage failed; so everywhere here.
+    /// Returns the value of a key.
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Self::Slice>, StoreFailed>;
 
-    /// Entries at or above `from` and below `below`, in key order.
+    /// Returns the entries from `from` (inclusive) to `below` (exclusive), in key order.
     fn scan<'a>(
         &'a self,
         space: Space,
@@ -79,30 +75,30 @@ pub trait Read {
     ) -> impl Iterator<Item = Scanned<Self>> + use<'a, Self>;
 }
 
-/// The storage of one tablet. A clone is the same storage.
+/// The storage of one tablet. Clones share the same storage.
 pub trait Store: Read + Clone + Send + Sync + 'static {
     type View: Read;
 
-    /// What is stored now, whatever is written later.
+    /// Returns a snapshot, which later writes do not affect.
     fn view(&self) -> Self::View;
 
-    /// Writes a batch: atomic, seen by every read that starts later, durable only after the next [`Store::sync`].
+    /// Writes a batch atomically. It is visible to every read that starts later, but durable only after the next [`Store::sync`].
     ///
     /// # Errors
-    /// When the storage failed. Then nothing may be relied on until it is opened again.
+    /// The storage failed. It cannot be relied on until it is reopened.
     fn write(&self, batch: StoreBatch) -> Result<(), StoreFailed>;
 
-    /// Bytes of newest runs of provisional records that are kept in memory beside the store.
+    /// How many bytes of the newest runs of provisional records to cache in memory.
     fn run_bytes_in_memory(&self) -> usize {
         1 << 10
     }
 
-    /// How many bytes of entries are worth a [`Store::load`].
+    /// The minimum number of bytes that makes a [`Store::load`] worthwhile.
     fn load_bytes(&self) -> usize {
         1 << 10
     }
 
-    /// Writes many entries at once, each key once and keys rising; a crash may leave a part of them.
+    /// Bulk-loads entries whose keys are unique and ascending. Not atomic: a crash may leave only some of them.
     ///
     /// # Errors
     /// As [`Store::write`].
@@ -116,14 +112,14 @@ pub trait Store: Read + Clone + Send + Sync + 'static {
     /// As [`Store::write`].
     fn sync(&self) -> Result<(), StoreFailed>;
 
-    /// Gives back the room of what was deleted, where that is much. That may take seconds; others read and write meanwhile.
+    /// Reclaims the disk space of deleted data, if there is much of it. This may take seconds, but does not block reads or writes.
     ///
     /// # Errors
     /// As [`Store::write`].
-    fn give_room_back(&self) -> Result<(), StoreFailed> {
+    fn reclaim_space(&self) -> Result<(), StoreFailed> {
         Ok(())
     }
 
-    /// Bytes that it takes.
+    /// Returns the size of the stored data in bytes.
     fn bytes(&self) -> u64;
 }

@@ -1,25 +1,25 @@
-//! Where a log is kept, and how it is reached.
+//! Where a transaction log is stored, and how to connect to it.
 
 use crate::access::{Secret, ThirdPartyTls};
 use std::fmt;
 use std::path::PathBuf;
 
-/// An engine and where it keeps its data.
+/// An engine and the location of its data.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum EngineConfig {
-    /// In this process, gone with it.
+    /// In memory; lost when the process exits.
     Memory,
     /// sled, the embedded default: one owner at a time.
     Sled {
-        /// A folder of its own.
+        /// A dedicated directory.
         dir: PathBuf,
     },
-    /// SQLite: several processes of one machine may open it, and the newest fences the others.
+    /// SQLite: several processes on one machine may open it, and the newest fences the others.
     Sqlite {
-        /// The database file; SQLite puts two more beside it.
+        /// The database file. SQLite creates two more files next to it.
         file: PathBuf,
     },
-    /// At a server that several machines reach.
+    /// On a server that several machines can reach.
     Shared(Box<SharedConfig>),
 }
 
@@ -31,7 +31,7 @@ impl EngineConfig {
     }
 }
 
-/// The engines that several machines reach.
+/// The engines that several machines can share.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SharedConfig {
     Postgres(PostgresLogConfig),
@@ -43,7 +43,7 @@ pub enum SharedConfig {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PostgresLogConfig {
     pub url: Secret,
-    /// The URL's hosts and database, which may be shown.
+    /// The URL's hosts and database, which are safe to display.
     pub database: String,
     pub password_file: Option<PathBuf>,
     pub schema: String,
@@ -56,20 +56,20 @@ pub struct EtcdConfig {
     pub prefix: String,
     pub tls: Option<ThirdPartyTls>,
     pub credentials: Option<Credentials>,
-    /// Whether untorn compacts the cluster's history, which is not its own alone.
+    /// Whether untorn compacts the cluster's revision history, which also affects other users of the cluster.
     pub compact: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ObjectStoreConfig {
-    /// The log's own folder: `s3://bucket/folder`, `gs://…`, `az://…` or `file:///folder`.
+    /// The log's dedicated directory: `s3://bucket/dir`, `gs://…`, `az://…` or `file:///dir`.
     pub url: String,
-    /// An S3 server that is not Amazon's.
+    /// The address of an S3 server other than Amazon's.
     pub endpoint: Option<String>,
     pub region: Option<String>,
-    /// `None` where the endpoint is plain HTTP.
+    /// `None` if the endpoint is plain HTTP.
     pub tls: Option<ThirdPartyTls>,
-    /// An access key of S3. Without one, the provider's environment variables and the machine's role count.
+    /// An S3 access key. Without one, the provider's environment variables and the machine's role are used.
     pub credentials: Option<Credentials>,
 }
 
@@ -97,10 +97,10 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// The password as its file holds it now: it is read for every connection, because it may be rotated.
+    /// Reads the current password from its file. Called for every connection, because the password may be rotated.
     ///
     /// # Errors
-    /// The file cannot be read.
+    /// Fails if the file cannot be read.
     pub fn password(&self) -> Result<String, String> {
         match std::fs::read_to_string(&self.password_file) {
             Ok(text) => Ok(text.trim_end_matches(['\r', '\n']).to_owned()),

@@ -1,30 +1,27 @@
-//! What every engine must do: the trait's words as cases, run over each engine, also behind a bad network.
+//! The conformance suite: the trait's contract as test cases, run against each engine, also with injected network faults.
 //!
-//! A case is given empty storage and opens it through [`Unreliable`], so a caller chooses the faults. It speaks to the
-//! log as the applier must: what is unavailable is asked again, what is indeterminate is read back. A broken promise
-//! panics with the case's own words.
+//! A case gets empty storage and opens it through [`Unreliable`], so the caller chooses the faults. It uses the log as the applier must: it retries when the log is unavailable, and reads back when an outcome is indeterminate. A violation of the contract panics with a message from the case.
 
 #![expect(clippy::unwrap_used, reason = "a suite of tests: a call that fails is a failed case")]
 
-use super::{Fate, FaultRates, LogError, LogRecord, Opened, Snapshot, TransactionLog, Unreliable, read_back};
+use super::{AppendOutcome, FaultRates, LogError, LogRecord, Opened, Snapshot, TransactionLog, Unreliable, read_back};
 use crate::record::{Epoch, LogPosition};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
-/// How often a call is asked again before the case gives up: far beyond what any fault rate needs.
+/// How often a call is retried before the case fails; far more than any fault rate needs.
 const TRIES: usize = 1_000;
 
-/// Storage of one log, which can be opened again and again.
+/// The storage of one log, which can be opened repeatedly.
 pub trait Storage: Sync {
-    /// A new handle on the same storage.
+    /// Returns a new handle to the same storage.
     fn log(&self) -> Box<dyn TransactionLog>;
 
-    /// Whether several handles may be open at once, and the newest fences the others. Otherwise a handle is dropped
-    /// before the next one is opened.
+    /// Whether several handles may be open at once, with the newest fencing the others. Otherwise a handle is dropped before the next one is opened.
     fn shared(&self) -> bool;
 }
 
-/// A case: its name as a sentence, and its body.
+/// A test case: its name and its body.
 pub type Case = (&'static str, fn(Suite<'_>) -> BoxFuture<'_, ()>);
 
 pub const CASES: &[Case] = &[
@@ -42,7 +39,7 @@ pub const CASES: &[Case] = &[
     ("a_restored_log_goes_on_above_its_epoch", |s| Box::pin(a_restored_log_goes_on_above_its_epoch(s))),
 ];
 
-/// Runs every case, each over fresh storage.
+/// Runs every case, each on fresh storage.
 pub async fn run_all<S: Storage>(fresh: impl Fn() -> S, faults: FaultRates, seed: u64) {
     for (name, case) in CASES {
         tracing::info!(name, seed, "case");
@@ -51,7 +48,7 @@ pub async fn run_all<S: Storage>(fresh: impl Fn() -> S, faults: FaultRates, seed
     }
 }
 
-/// What a case is given.
+/// The parameters of a case.
 #[derive(Clone, Copy)]
 pub struct Suite<'a> {
     pub storage: &'a dyn Storage,
@@ -64,13 +61,13 @@ impl Suite<'_> {
         Client { log: Unreliable::new(self.storage.log(), self.faults, self.seed) }
     }
 
-    /// A later owner: another handle beside the first where the storage allows it, else the same one, opened again.
+    /// Takes the log over as a new owner: with a second handle if the storage is shared, otherwise by reopening the first.
     async fn take_over(&self, first: &mut Client) -> Epoch {
         if self.storage.shared() { self.client().open("second").await.epoch } else { first.open("second").await.epoch }
     }
 }
 
-/// A log as the applier must speak to it.
+/// Wraps a log with the retries and read-backs that the applier must perform.
 struct Client {
     log: Unreliable<Box<dyn TransactionLog>>,
 }
@@ -80,42 +77,42 @@ impl Client {
         for _ in 0..TRIES {
             match self.log.open(owner).await {
                 Err(LogError::Unavailable(_)) => {}
-                answer => return answer.unwrap(),
+                result => return result.unwrap(),
             }
         }
         panic!("the log cannot be opened");
     }
 
     async fn put(&mut self, at: u64, epoch: Epoch, entry: &[u8]) -> Result<LogPosition, LogError> {
-        self.settle(at, epoch, entry, false).await
+        self.resolve(at, epoch, entry, false).await
     }
 
-    /// Appends until it is known whether the entry stands there; `doubt`: an earlier try may yet land, or has.
-    async fn settle(&mut self, at: u64, epoch: Epoch, entry: &[u8], mut doubt: bool) -> Result<LogPosition, LogError> {
+    /// Retries an append until its outcome is known. `in_doubt` means that an earlier attempt may have taken effect, or still may.
+    async fn resolve(&mut self, at: u64, epoch: Epoch, entry: &[u8], mut in_doubt: bool) -> Result<LogPosition, LogError> {
         let position = LogPosition(at);
         for _ in 0..TRIES {
             match self.log.append(position, epoch, Bytes::copy_from_slice(entry)).await {
                 Err(LogError::Unavailable(_)) => {}
-                Err(LogError::Indeterminate(_)) => doubt = true,
-                Err(error @ LogError::Conflict { .. }) if doubt => match self.fate(position, epoch, entry).await {
-                    Fate::Happened => return Ok(position),
-                    // Another entry holds it, or the positions have not come that far.
-                    Fate::Not | Fate::Open => return Err(error),
+                Err(LogError::Indeterminate(_)) => in_doubt = true,
+                Err(error @ LogError::Conflict { .. }) if in_doubt => match self.outcome(position, epoch, entry).await {
+                    AppendOutcome::Stored => return Ok(position),
+                    // Another entry occupies the position, or the log has not reached it yet.
+                    AppendOutcome::NotStored | AppendOutcome::Pending => return Err(error),
                 },
-                answer => return answer,
+                result => return result,
             }
-            if doubt && self.fate(position, epoch, entry).await == Fate::Happened {
+            if in_doubt && self.outcome(position, epoch, entry).await == AppendOutcome::Stored {
                 return Ok(position);
             }
         }
         panic!("the append never came to an end");
     }
 
-    async fn fate(&mut self, position: LogPosition, epoch: Epoch, entry: &[u8]) -> Fate {
+    async fn outcome(&mut self, position: LogPosition, epoch: Epoch, entry: &[u8]) -> AppendOutcome {
         for _ in 0..TRIES {
             match read_back(&mut self.log, position, epoch, entry).await {
                 Err(LogError::Unavailable(_)) => {}
-                answer => return answer.unwrap(),
+                result => return result.unwrap(),
             }
         }
         panic!("the log cannot be read");
@@ -125,7 +122,7 @@ impl Client {
         for _ in 0..TRIES {
             match self.log.read(LogPosition(from), max_bytes).await {
                 Err(LogError::Unavailable(_)) => {}
-                answer => return answer,
+                result => return result,
             }
         }
         panic!("the log cannot be read");
@@ -135,13 +132,13 @@ impl Client {
         self.page(from, usize::MAX).await.unwrap()
     }
 
-    /// Snapshots and trims may be done again, so a doubt is settled by doing so.
+    /// Snapshots and trims are idempotent, so an unknown outcome is resolved by retrying.
     async fn snapshot(&mut self, epoch: Epoch, at: u64, state: &[u8]) -> Result<(), LogError> {
         for _ in 0..TRIES {
             let snapshot = Snapshot { position: LogPosition(at), state: Bytes::copy_from_slice(state) };
             match self.log.write_snapshot(epoch, snapshot).await {
                 Err(LogError::Unavailable(_) | LogError::Indeterminate(_)) => {}
-                answer => return answer,
+                result => return result,
             }
         }
         panic!("the snapshot never came to an end");
@@ -151,7 +148,7 @@ impl Client {
         for _ in 0..TRIES {
             match self.log.read_snapshot().await {
                 Err(LogError::Unavailable(_)) => {}
-                answer => return answer.unwrap().map(|held| (held.position.0, held.state)),
+                result => return result.unwrap().map(|snapshot| (snapshot.position.0, snapshot.state)),
             }
         }
         panic!("the snapshot cannot be read");
@@ -161,7 +158,7 @@ impl Client {
         for _ in 0..TRIES {
             match self.log.trim(epoch, LogPosition(up_to)).await {
                 Err(LogError::Unavailable(_) | LogError::Indeterminate(_)) => {}
-                answer => return answer,
+                result => return result,
             }
         }
         panic!("the trim never came to an end");
@@ -173,13 +170,13 @@ fn text(number: u64) -> Vec<u8> {
 }
 
 #[track_caller]
-fn assert_next<T: std::fmt::Debug>(answer: Result<T, LogError>, next: u64) {
-    assert!(matches!(answer, Err(LogError::Conflict { next: said, .. }) if said.0 == next), "{answer:?}, not {next}");
+fn assert_next<T: std::fmt::Debug>(result: Result<T, LogError>, next: u64) {
+    assert!(matches!(result, Err(LogError::Conflict { next: reported, .. }) if reported.0 == next), "{result:?}, not {next}");
 }
 
 #[track_caller]
-fn assert_fenced<T: std::fmt::Debug>(answer: Result<T, LogError>, by: Epoch) {
-    assert!(matches!(answer, Err(LogError::Fenced { held }) if held == by), "{answer:?}, not fenced by {by}");
+fn assert_fenced<T: std::fmt::Debug>(result: Result<T, LogError>, by: Epoch) {
+    assert!(matches!(result, Err(LogError::Fenced { current }) if current == by), "{result:?}, not fenced by {by}");
 }
 
 async fn positions_are_dense(suite: Suite<'_>) {
@@ -336,27 +333,27 @@ async fn everything_outlives_a_reopen(suite: Suite<'_>) {
     }
 }
 
-/// Two handles with one epoch, as when a paused writer's request arrives beside its successor's.
+/// Two handles use the same epoch, as when a paused writer's request arrives concurrently with its successor's.
 async fn of_two_writers_exactly_one_wins(suite: Suite<'_>) {
     if !suite.storage.shared() {
-        return; // There the second handle cannot be opened at all.
+        return; // With such storage, a second handle cannot be opened at all.
     }
     let mut clients = [suite.client(), suite.client()];
     clients[0].open("left").await;
     let epoch = clients[1].open("right").await.epoch;
     let mut outcomes: Vec<Vec<bool>> = Vec::new();
-    // An engine with connections needs a runtime of several threads: they belong to the one that opened it.
+    // An engine with connections needs a multi-threaded runtime, because its connections belong to the runtime that opened them.
     let runtime = &tokio::runtime::Handle::current();
     std::thread::scope(|scope| {
         let writers: Vec<_> = clients
             .iter_mut()
             .enumerate()
-            .map(|(who, client)| {
+            .map(|(writer_index, client)| {
                 scope.spawn(move || {
                     runtime.block_on(async {
                         let mut won = Vec::new();
                         for at in 1..=40 {
-                            match client.put(at, epoch, format!("{who} at {at}").as_bytes()).await {
+                            match client.put(at, epoch, format!("{writer_index} at {at}").as_bytes()).await {
                                 Ok(_) => won.push(true),
                                 Err(LogError::Conflict { next, .. }) if next.0 > at => won.push(false),
                                 other => panic!("{other:?}"),
@@ -383,13 +380,13 @@ async fn what_is_late_lands_once_or_never(suite: Suite<'_>) {
     let epoch = log.open("first").await.epoch;
     for at in 1..=10 {
         log.log.set_faults(FaultRates::ALL_LATE);
-        let answer = log.log.append(LogPosition(at), epoch, text(at).into()).await;
-        assert!(matches!(answer, Err(LogError::Indeterminate(_))), "{answer:?}");
+        let result = log.log.append(LogPosition(at), epoch, text(at).into()).await;
+        assert!(matches!(result, Err(LogError::Indeterminate(_))), "{result:?}");
         log.log.set_faults(FaultRates::NONE);
         if at % 2 == 0 {
             assert!(log.log.deliver_late().await.unwrap() <= 1);
         }
-        log.settle(at, epoch, &text(at), true).await.unwrap();
+        log.resolve(at, epoch, &text(at), true).await.unwrap();
         assert_eq!(log.log.deliver_late().await.unwrap(), 0, "the entry stands there already");
     }
     assert_eq!(log.all(1).await.len(), 10);
@@ -399,8 +396,8 @@ async fn what_is_late_never_lands_after_a_takeover(suite: Suite<'_>) {
     let mut log = suite.client();
     let first = log.open("first").await.epoch;
     log.log.set_faults(FaultRates::ALL_LATE);
-    let answer = log.log.append(LogPosition(1), first, Bytes::from_static(b"late")).await;
-    assert!(matches!(answer, Err(LogError::Indeterminate(_))), "{answer:?}");
+    let result = log.log.append(LogPosition(1), first, Bytes::from_static(b"late")).await;
+    assert!(matches!(result, Err(LogError::Indeterminate(_))), "{result:?}");
     log.log.set_faults(FaultRates::NONE);
     let second = suite.take_over(&mut log).await;
     assert_eq!(log.log.deliver_late().await.unwrap(), 0);
@@ -415,7 +412,7 @@ async fn a_restored_log_goes_on_above_its_epoch(suite: Suite<'_>) {
     for _ in 0..2 {
         log.log.restore("moved", Epoch(7), snapshot.clone()).await.unwrap();
     }
-    assert!(matches!(log.log.restore("another", Epoch(7), snapshot.clone()).await, Err(LogError::Unfit(_))));
+    assert!(matches!(log.log.restore("another", Epoch(7), snapshot.clone()).await, Err(LogError::Unusable(_))));
     drop(log);
     let mut log = suite.client();
     let restored = Opened { epoch: Epoch(7), log_id: "moved".into(), last: LogPosition(40) };
@@ -425,7 +422,7 @@ async fn a_restored_log_goes_on_above_its_epoch(suite: Suite<'_>) {
     assert!(epoch > Epoch(7));
     log.put(41, epoch, b"next").await.unwrap();
     assert!(
-        matches!(log.log.restore("moved", Epoch(7), snapshot).await, Err(LogError::Unfit(_))),
+        matches!(log.log.restore("moved", Epoch(7), snapshot).await, Err(LogError::Unusable(_))),
         "it would lose an entry"
     );
 }

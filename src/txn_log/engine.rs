@@ -1,4 +1,4 @@
-//! Which engine keeps the log.
+//! Creates the engine that a configuration selects.
 
 #[cfg(feature = "sqlite")]
 use super::SqliteLog;
@@ -6,10 +6,10 @@ use super::SqliteLog;
 use super::shared;
 use super::{EngineConfig, LogError, LogWatch, MemoryLog, SledLog, TransactionLog};
 
-/// The engine that a configuration names. Nothing is touched before [`TransactionLog::open`].
+/// Creates the configured engine. No storage is accessed before [`TransactionLog::open`].
 ///
 /// # Errors
-/// [`LogError::Unfit`] when this build has no such engine.
+/// [`LogError::Unusable`] if this build does not include the engine.
 pub fn engine(config: EngineConfig) -> Result<Box<dyn TransactionLog>, LogError> {
     Ok(match config {
         EngineConfig::Memory => Box::new(MemoryLog::default()),
@@ -19,14 +19,14 @@ pub fn engine(config: EngineConfig) -> Result<Box<dyn TransactionLog>, LogError>
         #[cfg(feature = "shared-log")]
         EngineConfig::Shared(config) => Box::new(shared::log(&config)?),
         #[cfg(not(all(feature = "sqlite", feature = "shared-log")))]
-        other => return Err(LogError::Unfit(format!("{other}: the engine is not in this build"))),
+        other => return Err(LogError::Unusable(format!("{other}: the engine is not in this build"))),
     })
 }
 
-/// A connection beside a shared log; `None` for the engines of one machine. Nothing is touched before its first call.
+/// Creates a separate connection for watching a shared log, or returns `None` for single-machine engines. It does not connect before its first call.
 ///
 /// # Errors
-/// As [`engine`].
+/// As for [`engine`].
 pub fn watch(config: &EngineConfig) -> Result<Option<Box<dyn LogWatch>>, LogError> {
     match config {
         #[cfg(feature = "shared-log")]

@@ -1,19 +1,19 @@
-//! An engine's storage, and the rule that its first failure is final (rule "failed barrier").
+//! Wraps an engine's storage, and makes its first storage failure permanent (rule "failed barrier").
 
 use super::LogError;
 
 /// The storage of one engine handle.
 pub(super) enum Handle<S> {
-    /// Set by a new handle; waited for by nobody: every call but `open` is refused.
+    /// The initial state. Every call except `open` is rejected.
     Closed,
     /// Set by `open`.
     Open(S),
-    /// Set by the first call that failed with [`LogError::Poisoned`]; stays so for ever.
+    /// Set by the first call that fails with [`LogError::Poisoned`]. This state is permanent.
     Poisoned(String),
 }
 
 impl<S> Handle<S> {
-    /// Runs one call over the storage. If it is closed, it is opened first and recovered: read, checked, made durable.
+    /// Runs one call on the storage. If it is closed, first opens and recovers it: its contents are read, validated and made durable.
     pub(super) fn open_with<T>(
         &mut self,
         open: impl FnOnce() -> Result<S, LogError>,
@@ -23,7 +23,7 @@ impl<S> Handle<S> {
         if matches!(self, Self::Closed) {
             *self = Self::Open(open()?);
             if let Err(error) = self.call(recover) {
-                // Nothing may be served from what cannot be recovered, and whoever mends it needs the lock.
+                // Close it again: unrecoverable storage must not be served, and a repair needs its lock.
                 if !matches!(error, LogError::Poisoned(_)) {
                     *self = Self::Closed;
                 }
@@ -33,21 +33,20 @@ impl<S> Handle<S> {
         self.call(call)
     }
 
-    /// Runs one call over open storage.
+    /// Runs one call on storage that is already open.
     pub(super) fn call<T>(&mut self, call: impl FnOnce(&mut S) -> Result<T, LogError>) -> Result<T, LogError> {
-        let answer = match self {
+        let result = match self {
             Self::Closed => return Err(LogError::Unavailable("it is not open".into())),
-            Self::Poisoned(why) => return Err(LogError::Poisoned(why.clone())),
+            Self::Poisoned(reason) => return Err(LogError::Poisoned(reason.clone())),
             Self::Open(storage) => call(storage),
         };
-        if let Err(LogError::Poisoned(why)) = &answer
-            && let Self::Open(storage) = std::mem::replace(self, Self::Poisoned(why.clone()))
+        if let Err(LogError::Poisoned(reason)) = &result
+            && let Self::Open(storage) = std::mem::replace(self, Self::Poisoned(reason.clone()))
         {
-            // Both libraries write and sync once more when they are dropped. That would retry the failed barrier, so
-            // the storage is left as it is until the process ends.
+            // sled and SQLite both write and sync again when dropped. That would retry the failed sync, so the storage is leaked until the process exits.
             std::mem::forget(storage);
         }
-        answer
+        result
     }
 }
 
@@ -64,7 +63,7 @@ mod tests {
         handle.open_with(|| Ok(()), |()| Ok(()), |()| Ok(())).unwrap();
         let failed = handle.call::<()>(|()| Err(LogError::Poisoned("fdatasync".into())));
         assert!(matches!(failed, Err(LogError::Poisoned(_))));
-        assert!(matches!(handle.call(|()| Ok(())), Err(LogError::Poisoned(why)) if why == "fdatasync"));
+        assert!(matches!(handle.call(|()| Ok(())), Err(LogError::Poisoned(reason)) if reason == "fdatasync"));
         assert!(matches!(handle.open_with(|| Ok(()), |()| Ok(()), |()| Ok(())), Err(LogError::Poisoned(_))));
     }
 }

@@ -26,7 +26,7 @@ impl Default for MemoryLog {
 }
 
 impl MemoryLog {
-    /// A call checks before it changes anything, so a store left by a thread that panicked is whole.
+    /// Calls validate before they change anything, so the store is consistent even if a thread panicked.
     fn store(&self) -> MutexGuard<'_, MemoryEntries> {
         self.0.lock()
     }
@@ -53,7 +53,7 @@ impl TransactionLog for MemoryLog {
 
     async fn append(&mut self, expected: LogPosition, epoch: Epoch, entry: Bytes) -> Result<LogPosition, LogError> {
         let mut store = self.store();
-        store.head.admit_append(expected, epoch)?;
+        store.head.check_append(expected, epoch)?;
         store.head.last = expected;
         store.entries.insert(expected, LogRecord { position: expected, epoch, entry });
         Ok(expected)
@@ -61,7 +61,7 @@ impl TransactionLog for MemoryLog {
 
     async fn read(&mut self, from: LogPosition, max_bytes: usize) -> Result<Vec<LogRecord>, LogError> {
         let store = self.store();
-        let from = store.head.admit_read(from)?;
+        let from = store.head.check_read(from)?;
         let mut page = Page::new(max_bytes);
         for record in store.entries.range(from..).map(|(_, record)| record) {
             if !page.push(record.clone()) {
@@ -73,7 +73,7 @@ impl TransactionLog for MemoryLog {
 
     async fn write_snapshot(&mut self, epoch: Epoch, snapshot: Snapshot) -> Result<(), LogError> {
         let mut store = self.store();
-        store.head.admit_snapshot(epoch, snapshot.position)?;
+        store.head.check_snapshot(epoch, snapshot.position)?;
         store.head.snapshot = Some(snapshot.position);
         store.snapshot = Some(snapshot);
         Ok(())
@@ -85,7 +85,7 @@ impl TransactionLog for MemoryLog {
 
     async fn trim(&mut self, epoch: Epoch, up_to: LogPosition) -> Result<(), LogError> {
         let mut store = self.store();
-        if store.head.admit_trim(epoch, up_to)? {
+        if store.head.check_trim(epoch, up_to)? {
             store.head.trimmed = up_to;
             store.entries = store.entries.split_off(&up_to.next());
         }

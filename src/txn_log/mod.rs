@@ -1,13 +1,8 @@
-//! The transaction log: one narrow contract, many engines.
+//! The transaction log: one narrow contract with many engines.
 //!
-//! An entry is bytes to the log. One append is the commit of everything in it, so an engine must tell the truth about
-//! every append: it did happen, it did not, or it is not known. State is a fold over the entries
-//! ([`crate::coordinator`]), so an engine needs no more than this trait.
+//! The log treats an entry as opaque bytes. An append commits everything in the entry, so an engine must report every append's outcome accurately: done, not done, or unknown. The state is derived by replaying the entries ([`crate::coordinator`]), so an engine needs to implement only this trait.
 //!
-//! Durable means durable: when `append` returns a position, a power cut does not take the entry away, and no reader is
-//! shown it earlier. A failed durability barrier is final (rule "failed barrier"): the engine answers [`LogError::Poisoned`] from then
-//! on, and the process stops and recovers from what is on disk.
-//! `docs/transaction-log.md` says what each engine needs for that, and how a new one is made.
+//! Once `append` returns a position, the entry survives a power failure, and no reader sees it before it is durable. A failed sync is fatal (rule "failed barrier"): from then on the engine returns [`LogError::Poisoned`], and the process stops and recovers from what is on disk. `docs/transaction-log.md` describes the engines, and `docs/architecture.md` how to add one.
 
 mod config;
 pub mod conformance;
@@ -33,23 +28,23 @@ pub use config::{
 pub use engine::{engine, watch};
 pub use memory::MemoryLog;
 pub use owner::lock;
-pub use read_back::{Fate, read_back};
+pub use read_back::{AppendOutcome, read_back};
 pub use sled::SledLog;
 #[cfg(feature = "sqlite")]
 pub use sqlite::SqliteLog;
 pub use unreliable::{FaultRates, Unreliable};
-pub use watch::{LogWatch, Watched};
+pub use watch::{LogWatch, WatchState};
 
 use crate::record::{Epoch, LogPosition};
 use async_trait::async_trait;
 use bytes::Bytes;
 
-/// What `open` found.
+/// The result of `open`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Opened {
-    /// The new owner's epoch, above every one before it. Whoever holds a lower one is fenced from here on.
+    /// The new owner's epoch, higher than every earlier one. Owners with a lower epoch are fenced from now on.
     pub epoch: Epoch,
-    /// The log's own id, made when it was created and kept for ever. Replica tablets are bound to it.
+    /// The log's permanent ID, generated when the log was created. Replica tablets are bound to it.
     pub log_id: String,
     /// The last entry's position; 0 in an empty log.
     pub last: LogPosition,
@@ -63,7 +58,7 @@ pub struct LogRecord {
     pub entry: Bytes,
 }
 
-/// A snapshot of the fold's state, which replaces every entry at or below its position.
+/// A snapshot of the replayed state. It replaces every entry up to and including its position.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Snapshot {
     /// The last position that it includes.
@@ -71,44 +66,42 @@ pub struct Snapshot {
     pub state: Bytes,
 }
 
-/// How an append or another call ended when it did not do what was asked.
+/// The failure of an append or another call, classified by what is known about its outcome.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    /// Determinate: another entry holds that position, or the position is not the next one. Nothing was stored.
+    /// Determinate: the position is already occupied, or is not the next one. Nothing was stored.
     #[error("the log's next position is {next}, not {expected}")]
     Conflict {
-        /// The position asked for.
+        /// The requested position.
         expected: LogPosition,
-        /// The position that the next entry must ask for.
+        /// The position that the next entry must have.
         next: LogPosition,
     },
-    /// Determinate: a higher epoch is open. Nothing was stored, and nothing of this owner ever will be.
-    #[error("fenced: epoch {held} has taken the log over")]
-    Fenced { held: Epoch },
-    /// It may have happened and it may not. Resolve it by reading back: it did happen if the position holds this very
-    /// entry; it did not only if the position holds another, or a higher epoch is open. Never report it as either.
+    /// Determinate: the log was opened with a higher epoch. Nothing was stored, and nothing from this owner ever will be.
+    #[error("fenced: epoch {current} has taken the log over")]
+    Fenced { current: Epoch },
+    /// The call may or may not have taken effect. Resolve it by reading back: it took effect if the position contains this exact entry, and did not only if the position contains another entry or a higher epoch is open. Never report it as success or failure.
     #[error("outcome unknown: {0}")]
     Indeterminate(String),
-    /// Determinate: it did not happen, and may be tried again later (a server that cannot be reached before anything
-    /// was sent, say).
+    /// Determinate: the call had no effect and may be retried later. For example, the server was unreachable before anything was sent.
     #[error("the log is unavailable: {0}")]
     Unavailable(String),
-    /// What the log holds cannot be read back: damage in the middle, or a newer format. Nothing may be served from it.
+    /// The log's contents cannot be read back, because of corruption in the middle or a newer format. Nothing may be served from it.
     #[error("the log is damaged: {0}")]
     Damaged(String),
-    /// An I/O error or a failed barrier: final for this process (rule "failed barrier").
+    /// An I/O error or a failed sync. Fatal for this process (rule "failed barrier").
     #[error("the log's storage failed: {0}")]
     Poisoned(String),
-    /// The place holds something else than this log, or cannot keep one. Nothing was stored.
+    /// The location contains something other than this log, or cannot store a log. Nothing was stored.
     #[error("{0}")]
-    Unfit(String),
+    Unusable(String),
 }
 
 impl LogError {
-    /// Of calls that change nothing, or that a caller only does again, it does not matter what was lost.
-    fn of_repeatable(self) -> Self {
+    /// Converts `Indeterminate` to `Unavailable`, for read-only or idempotent calls, where an unknown outcome does not matter.
+    fn for_idempotent_call(self) -> Self {
         match self {
-            Self::Indeterminate(what) => Self::Unavailable(what),
+            Self::Indeterminate(message) => Self::Unavailable(message),
             other => other,
         }
     }
@@ -116,71 +109,66 @@ impl LogError {
 
 /// The transaction log.
 ///
-/// One caller at a time, who may give a call up only by dropping the log. Calls may block: the applier runs the log on
-/// a thread of its own. Positions are dense: 1, 2, 3, ….
+/// There is one caller at a time, which may cancel a call only by dropping the log. Calls may block, so the applier runs the log on a dedicated thread. Positions are dense: 1, 2, 3, ….
 #[async_trait]
 pub trait TransactionLog: Send {
-    /// Takes the log over, creating it when there is none: every epoch given out before is fenced.
+    /// Takes the log over, creating it if it does not exist. All earlier epochs are fenced.
     ///
     /// # Errors
     /// [`LogError::Unavailable`], [`LogError::Damaged`] or [`LogError::Poisoned`].
     async fn open(&mut self, owner: &str) -> Result<Opened, LogError>;
 
-    /// As `open`. A shared engine takes the log over only if its highest epoch is still `seen` (`None`: there is no log yet), so
-    /// of two standbys one wins.
+    /// Like `open`, but a shared engine takes the log over only if its highest epoch is still `seen` (`None` if there is no log yet), so that only one of two standbys wins.
     ///
     /// # Errors
-    /// [`LogError::Fenced`] when somebody else came first; else as `open`.
+    /// [`LogError::Fenced`] if another process took over first; otherwise as for `open`.
     async fn open_after(&mut self, owner: &str, _seen: Option<Epoch>) -> Result<Opened, LogError> {
         self.open(owner).await
     }
 
-    /// Makes `read` and `read_snapshot` usable without taking the log over or creating it. The epoch is the present owner's.
+    /// Enables `read` and `read_snapshot` without taking the log over or creating it. The returned epoch is the current owner's.
     ///
     /// # Errors
-    /// As `open`.
+    /// As for `open`.
     async fn inspect(&mut self) -> Result<Option<Opened>, LogError>;
 
-    /// Makes an empty place, atomically, a log with this id and highest epoch that ends at this snapshot. It may be repeated
-    /// while nothing was appended; the higher epoch stays.
+    /// Atomically creates a log at an empty location, with this ID and highest epoch, ending at this snapshot. May be repeated as long as nothing has been appended; the higher epoch is kept.
     ///
     /// # Errors
-    /// [`LogError::Unfit`] when any other log is there; else as `open`.
+    /// [`LogError::Unusable`] if any other log is there; otherwise as for `open`.
     async fn restore(&mut self, log_id: &str, epoch: Epoch, snapshot: Snapshot) -> Result<(), LogError>;
 
-    /// Appends one entry at `expected`, durably, if that is the next position and `epoch` is the highest.
+    /// Durably appends one entry at `expected`, provided that this is the next position and `epoch` is the highest.
     ///
     /// # Errors
-    /// Every kind; see [`LogError`] for what each leaves behind.
+    /// Any variant of [`LogError`]; each documents whether the entry was stored.
     async fn append(&mut self, expected: LogPosition, epoch: Epoch, entry: Bytes) -> Result<LogPosition, LogError>;
 
-    /// Entries at and above `from`, in order, at least one if there is one, and not many more than `max_bytes`. Empty at
-    /// the end. Positions at or below the last trim are gone.
+    /// Returns the entries starting at `from`, in order: at least one if any exists, and not much more than `max_bytes`. The result is empty at the end of the log. Trimmed positions cannot be read.
     ///
     /// # Errors
-    /// [`LogError::Conflict`] when `from` was trimmed away; else as `open`.
+    /// [`LogError::Conflict`] if `from` has been trimmed; otherwise as for `open`.
     async fn read(&mut self, from: LogPosition, max_bytes: usize) -> Result<Vec<LogRecord>, LogError>;
 
-    /// Stores a snapshot durably, in place of the one before. Its position must be held or trimmed.
+    /// Durably stores a snapshot, replacing the previous one. Its position must be that of a stored or trimmed entry.
     ///
     /// # Errors
-    /// [`LogError::Conflict`] when its position is beyond the last entry or below the snapshot that is held, whose
-    /// entries may be trimmed; else as `append`.
+    /// [`LogError::Conflict`] if its position is after the last entry, or before the stored snapshot (whose entries may have been trimmed); otherwise as for `append`.
     async fn write_snapshot(&mut self, epoch: Epoch, snapshot: Snapshot) -> Result<(), LogError>;
 
-    /// The newest snapshot, if there is one.
+    /// Returns the newest snapshot, if there is one.
     ///
     /// # Errors
-    /// As `open`.
+    /// As for `open`.
     async fn read_snapshot(&mut self) -> Result<Option<Snapshot>, LogError>;
 
-    /// Forgets entries at or below `up_to`, which the newest snapshot must include. Idempotent; may be lost in a crash.
+    /// Removes the entries up to and including `up_to`, which the newest snapshot must cover. Idempotent; a crash may undo it.
     ///
     /// # Errors
-    /// [`LogError::Conflict`] when no snapshot includes `up_to`; else as `append`.
+    /// [`LogError::Conflict`] if no snapshot covers `up_to`; otherwise as for `append`.
     async fn trim(&mut self, epoch: Epoch, up_to: LogPosition) -> Result<(), LogError>;
 
-    /// What reading an entry costs beyond its bytes, in bytes. It counts towards the next snapshot, which keeps a takeover short.
+    /// The fixed cost of reading an entry, expressed in bytes. It counts toward the next snapshot, which keeps takeovers short.
     fn entry_overhead(&self) -> usize {
         0
     }

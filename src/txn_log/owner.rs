@@ -1,4 +1,4 @@
-//! One owner at a time for a folder: a locked file that says who.
+//! Exclusive ownership of a directory, through a locked file that names the owner.
 
 use super::LogError;
 use crate::limits::OWNER_WAIT_MS;
@@ -7,7 +7,7 @@ use std::io::{Read, Seek, SeekFrom, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Creates a folder, and makes its name durable.
+/// Creates a directory, and syncs its parent to make the creation durable.
 pub(super) fn create_durably(dir: &Path) -> std::io::Result<()> {
     if !dir.as_os_str().is_empty() {
         std::fs::create_dir_all(dir)?;
@@ -19,42 +19,42 @@ pub(super) fn create_durably(dir: &Path) -> std::io::Result<()> {
 const FILE: &str = "owner";
 const RETRY: Duration = Duration::from_millis(20);
 
-/// Locks a file until it is dropped, waiting a moment for an owner that is going away; `false` where one stays.
+/// Locks a file until it is dropped, waiting briefly for a previous owner to exit. Returns `false` if the file stays locked.
 ///
 /// # Errors
-/// The file cannot be locked.
+/// Fails if locking causes an I/O error.
 pub fn lock(file: &File) -> std::io::Result<bool> {
-    let patience = Instant::now() + Duration::from_millis(OWNER_WAIT_MS);
+    let deadline = Instant::now() + Duration::from_millis(OWNER_WAIT_MS);
     loop {
         match file.try_lock() {
             Ok(()) => return Ok(true),
-            Err(TryLockError::WouldBlock) if Instant::now() < patience => std::thread::sleep(RETRY),
+            Err(TryLockError::WouldBlock) if Instant::now() < deadline => std::thread::sleep(RETRY),
             Err(TryLockError::WouldBlock) => return Ok(false),
             Err(TryLockError::Error(error)) => return Err(error),
         }
     }
 }
 
-/// The lock on a folder, held until it is dropped or the process ends.
-pub(super) struct FolderLock(#[expect(dead_code, reason = "holding the file holds the lock")] File);
+/// An exclusive lock on a directory, held until it is dropped or the process exits.
+pub(super) struct DirLock(#[expect(dead_code, reason = "holding the file holds the lock")] File);
 
-impl FolderLock {
-    /// Takes the folder, waiting a moment for an owner that is going away.
+impl DirLock {
+    /// Locks the directory, waiting briefly for a previous owner to exit.
     ///
     /// # Errors
-    /// [`LogError::Unavailable`] naming who holds it; [`LogError::Poisoned`] when the file cannot be written.
-    pub(super) fn take(dir: &Path, owner: &str) -> Result<Self, LogError> {
+    /// [`LogError::Unavailable`], naming the current owner; [`LogError::Poisoned`] if the file cannot be written.
+    pub(super) fn acquire(dir: &Path, owner: &str) -> Result<Self, LogError> {
         let path = dir.join(FILE);
         let io = |e: std::io::Error| LogError::Poisoned(format!("{}: {e}", path.display()));
         let mut file =
             OpenOptions::new().create(true).truncate(false).read(true).write(true).open(&path).map_err(io)?;
         if !lock(&file).map_err(io)? {
-            let mut holder = String::new();
-            file.read_to_string(&mut holder).map_err(io)?;
+            let mut current_owner = String::new();
+            file.read_to_string(&mut current_owner).map_err(io)?;
             return Err(LogError::Unavailable(format!(
                 "{} is in use by {}; stop it, or use another folder",
                 dir.display(),
-                holder.trim()
+                current_owner.trim()
             )));
         }
         file.set_len(0).map_err(io)?;

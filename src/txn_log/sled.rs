@@ -1,33 +1,26 @@
 //! The sled engine: the embedded default, for one process at a time.
 //!
-//! **The barrier.** sled's `flush` waits for its writes with `sync_file_range`, which syncs neither the file's metadata
-//! nor the disk's cache, and a power cut then takes acknowledged entries away. So one `fdatasync` of its `db` file
-//! follows every flush, and at open every file and folder is synced once. sled puts large pages into files that it
-//! never syncs, so every value is at most [`SLED_VALUE_BYTES`], and long ones are cut into parts.
+//! **Syncing.** sled's `flush` waits for its writes with `sync_file_range`, which syncs neither the file's metadata nor the disk's cache, so a power failure could lose acknowledged entries. Every flush is therefore followed by an `fdatasync` of the `db` file, and every file and directory is synced once at open. sled stores large pages in separate files that it never syncs, so values are limited to [`SLED_VALUE_BYTES`], and longer ones are split into parts.
 //!
-//! **What stands where.** All values carry a version byte and a checksum ([`codec`]).
+//! **Key layout.** All values carry a version byte and a checksum ([`codec`]).
 //!
 //! | key | value |
 //! |---|---|
-//! | `h` | the log's id and the highest epoch |
-//! | `t` | the last position trimmed |
-//! | `p` | the newest snapshot: its number, position, parts |
-//! | `z` | a restore has begun: without `h`, nothing counts |
+//! | `h` | the log's ID and the highest epoch |
+//! | `t` | the last trimmed position |
+//! | `p` | the newest snapshot: its number, position and part count |
+//! | `z` | a restore has started: without `h`, all data is discarded |
 //! | `e`, position, part | one part of an entry |
 //! | `s`, number, part | one part of a snapshot |
 //!
-//! sled recovers a prefix of what was written, in order. So parts are written first and what makes them count comes
-//! last: part 0 of an entry, the `p` of a snapshot. sled's own batches are not used: a batch above its segment size
-//! waits for itself for ever.
+//! sled recovers a prefix of the writes, in order. Parts are therefore written first, and the key that commits them last: part 0 for an entry, `p` for a snapshot. sled's batches are not used, because a batch larger than the segment size deadlocks.
 //!
-//! **Forgetting** costs as much as writing did, so it is done beside the appends that follow, a little with each and under
-//! its barrier: to remove everything at once would hold up decisions for half a second. What a stop leaves is removed at the
-//! next open.
+//! **Deleting** costs as much as writing, so it is spread over the following appends and shares their syncs: removing everything at once would delay decisions by half a second. Anything left over at shutdown is removed at the next open.
 
 use super::handle::Handle;
 use super::head::{Head, Page};
-use super::owner::{FolderLock, create_durably};
-use super::witness::Witness;
+use super::owner::{DirLock, create_durably};
+use super::witness::WitnessFile;
 use super::{LogError, LogRecord, Opened, Snapshot, TransactionLog};
 use crate::limits::{OWNER_WAIT_MS, SLED_CACHE_BYTES, SLED_UNSYNCED_BYTES, SLED_VALUE_BYTES};
 use crate::record::codec::{self, CodecError};
@@ -48,7 +41,7 @@ const FORMAT_VERSION: u8 = 1;
 const HEAD: &[u8] = b"h";
 const TRIMMED: &[u8] = b"t";
 const SNAPSHOT: &[u8] = b"p";
-/// The last of all keys, so that it is removed last.
+/// Sorts after all other keys, so that it is removed last.
 const RESTORING: &[u8] = b"z";
 const ENTRIES: u8 = b'e';
 const STATES: u8 = b's';
@@ -66,7 +59,7 @@ struct SnapshotRecord {
     parts: u32,
 }
 
-/// One part of an entry: whose it is, how many parts the entry has, and its share of the bytes.
+/// One part of an entry: the writer's epoch, the entry's part count, and this part's bytes.
 #[derive(Serialize, Deserialize)]
 struct EntryRecord {
     epoch: Epoch,
@@ -81,21 +74,21 @@ pub struct SledLog {
 }
 
 impl SledLog {
-    /// A log in this folder, which belongs to it alone. Nothing is touched before `open`.
+    /// Creates a handle for a log in this dedicated directory. Nothing is accessed before `open`.
     #[must_use]
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         Self { dir: dir.into(), handle: Handle::Closed }
     }
 
-    fn recovered<T>(
+    fn with_recovered<T>(
         &mut self,
         owner: &str,
         call: impl FnOnce(&mut SledStore) -> Result<T, LogError>,
     ) -> Result<T, LogError> {
         let dir = &self.dir;
         self.handle.open_with(
-            || caught(dir, || SledStore::open(dir, owner)),
-            |store| caught(dir, || store.recover()),
+            || catch_panic(dir, || SledStore::open(dir, owner)),
+            |store| catch_panic(dir, || store.recover()),
             call,
         )
     }
@@ -105,30 +98,30 @@ struct SledStore {
     dir: PathBuf,
     head: Head,
     snapshot: Option<SnapshotRecord>,
-    /// Bytes written since the last barrier.
+    /// Bytes written since the last sync.
     unsynced: usize,
-    /// First and last keys of ranges that count no more, and are to be removed.
-    forgotten: VecDeque<(Vec<u8>, Vec<u8>)>,
-    witness: Witness,
+    /// The first and last keys of obsolete ranges that are waiting to be removed.
+    obsolete: VecDeque<(Vec<u8>, Vec<u8>)>,
+    witness: WitnessFile,
     db: Db,
-    /// sled's data file, for the barrier.
+    /// sled's data file, for `fdatasync`.
     file: File,
-    /// Dropped last, when sled has let go of the folder.
-    _owner: FolderLock,
+    /// Dropped last, after sled has released the directory.
+    _owner: DirLock,
 }
 
 impl SledStore {
     fn open(dir: &Path, owner: &str) -> Result<Self, LogError> {
         create_durably(dir).map_err(|e| poisoned(dir, &e))?;
-        let owner = FolderLock::take(dir, owner)?;
-        // sled takes an unfinished snapshot of its own for a whole one, and then cannot open.
+        let owner = DirLock::acquire(dir, owner)?;
+        // sled mistakes its own unfinished snapshot file for a complete one, and then fails to open.
         for entry in fs::read_dir(dir).map_err(|e| poisoned(dir, &e))? {
             let path = entry.map_err(|e| poisoned(dir, &e))?.path();
             if path.extension().is_some_and(|extension| extension == "generating") {
                 fs::remove_file(&path).map_err(|e| poisoned(dir, &e))?;
             }
         }
-        let witness = Witness::open(dir.join("witness"))?;
+        let witness = WitnessFile::open(dir.join("witness"))?;
         let db = open_sled(dir)?;
         let file = File::open(dir.join("db")).map_err(|e| poisoned(dir, &e))?;
         Ok(Self {
@@ -136,7 +129,7 @@ impl SledStore {
             head: Head::create(),
             snapshot: None,
             unsynced: 0,
-            forgotten: VecDeque::new(),
+            obsolete: VecDeque::new(),
             witness,
             db,
             file,
@@ -146,39 +139,39 @@ impl SledStore {
 
     fn recover(&mut self) -> Result<(), LogError> {
         self.load()?;
-        self.barrier()?;
+        self.sync()?;
         sync_tree(&self.dir).map_err(|e| poisoned(&self.dir, &e))
     }
 
-    /// Reads what is held and checks every byte of it: a torn tail is cut, anything else that is not whole is refused.
+    /// Reads and validates all stored data. A torn last entry is removed; anything else that is incomplete is an error.
     fn load(&mut self) -> Result<(), LogError> {
         match self.get::<HeadRecord>(HEAD)? {
-            Some(held) => (self.head.log_id, self.head.epoch) = (held.log_id, held.epoch),
+            Some(stored) => (self.head.log_id, self.head.epoch) = (stored.log_id, stored.epoch),
             None if self.get::<bool>(RESTORING)?.is_some() => self.remove_all()?,
-            // The very first value is missing: then there must be nothing at all.
+            // The head is the first value written, so without it the database must be empty.
             None if !self.db.is_empty() => return Err(self.damaged("its head is missing")),
             None => {}
         }
         self.head.trimmed = self.get(TRIMMED)?.unwrap_or(LogPosition(0));
         self.snapshot = self.get(SNAPSHOT)?;
-        self.head.snapshot = self.snapshot.as_ref().map(|held| held.position);
+        self.head.snapshot = self.snapshot.as_ref().map(|stored| stored.position);
         let torn = self.check_entries()?;
-        if let Some(held) = self.head.snapshot.max(Some(self.head.trimmed)).filter(|held| *held > self.head.last) {
-            return Err(self.damaged(&format!("its last entry is {}, but it has been at {held}", self.head.last)));
+        if let Some(reached) = self.head.snapshot.max(Some(self.head.trimmed)).filter(|held| *held > self.head.last) {
+            return Err(self.damaged(&format!("its last entry is {}, but it has been at {reached}", self.head.last)));
         }
         self.read_state()?;
         self.witness.check(&self.head)?;
 
-        // All is well. What a stop left half done is done now.
+        // The data is valid. Finish any cleanup that the last shutdown interrupted.
         self.remove_entries(LogPosition(0), self.head.trimmed)?;
         if let Some(torn) = torn {
             self.remove_entries(torn, torn)?;
         }
-        let number = self.snapshot.as_ref().map_or(0, |held| held.number);
+        let number = self.snapshot.as_ref().map_or(0, |stored| stored.number);
         self.remove_states(|state| state != number)
     }
 
-    /// Finds the last entry; answers the position of a torn one behind it.
+    /// Finds the last complete entry. Returns the position of a torn entry after it, if there is one.
     fn check_entries(&mut self) -> Result<Option<LogPosition>, LogError> {
         self.head.last = self.head.trimmed;
         let Some((last, _)) = self.db.scan_prefix([ENTRIES]).next_back().transpose().map_err(|e| self.failed(&e))?
@@ -191,8 +184,7 @@ impl SledStore {
             if self.get_entry(position)?.is_some() {
                 self.head.last = position;
             } else if position == last {
-                // Not all of its parts were written before the process or the machine stopped, so it was never
-                // acknowledged.
+                // The process or the machine stopped before all of its parts were written, so it was never acknowledged.
                 return Ok(Some(position));
             } else {
                 return Err(self.damaged(&format!("entry {position} is missing, and there are entries up to {last}")));
@@ -204,9 +196,9 @@ impl SledStore {
     fn take_over(&mut self) -> Result<Opened, LogError> {
         let epoch = Epoch(self.head.epoch.0 + 1);
         self.put(HEAD, &HeadRecord { log_id: self.head.log_id.clone(), epoch })?;
-        self.barrier()?;
+        self.sync()?;
         self.head.epoch = epoch;
-        self.witness.note(&self.head)?;
+        self.witness.record(&self.head)?;
         Ok(self.head.opened())
     }
 
@@ -217,27 +209,27 @@ impl SledStore {
         self.put(TRIMMED, &head.trimmed)?;
         self.put(HEAD, &HeadRecord { log_id: head.log_id.clone(), epoch: head.epoch })?;
         self.remove(&RESTORING.into())?;
-        self.barrier()?;
+        self.sync()?;
         self.head = head;
-        self.witness.note(&self.head)
+        self.witness.record(&self.head)
     }
 
     fn append(&mut self, expected: LogPosition, epoch: Epoch, entry: &Bytes) -> Result<LogPosition, LogError> {
-        self.head.admit_append(expected, epoch)?;
-        let parts = parts_of(entry);
-        for (part, bytes) in cut(entry).rev() {
+        self.head.check_append(expected, epoch)?;
+        let parts = part_count(entry);
+        for (part, bytes) in split_into_parts(entry).rev() {
             self.put(&key(ENTRIES, expected.0, part), &EntryRecord { epoch, parts, bytes })?;
         }
-        // A snapshot is no larger than the entries before it, and one goes with them: so all is gone before the next.
+        // A snapshot is no larger than the entries before it, and one snapshot becomes obsolete with them. At this rate, both are removed before the next snapshot.
         self.remove_some(2 * parts as usize + 1)?;
-        self.barrier()?;
+        self.sync()?;
         self.head.last = expected;
-        self.witness.note(&self.head)?;
+        self.witness.record(&self.head)?;
         Ok(expected)
     }
 
     fn read(&self, from: LogPosition, max_bytes: usize) -> Result<Vec<LogRecord>, LogError> {
-        let mut position = self.head.admit_read(from)?;
+        let mut position = self.head.check_read(from)?;
         let mut page = Page::new(max_bytes);
         while position <= self.head.last {
             let record = self.get_entry(position)?;
@@ -251,49 +243,48 @@ impl SledStore {
     }
 
     fn write_snapshot(&mut self, epoch: Epoch, snapshot: &Snapshot) -> Result<(), LogError> {
-        self.head.admit_snapshot(epoch, snapshot.position)?;
+        self.head.check_snapshot(epoch, snapshot.position)?;
         self.put_state(snapshot)?;
         self.head.snapshot = Some(snapshot.position);
-        self.witness.note(&self.head)
+        self.witness.record(&self.head)
     }
 
     fn put_state(&mut self, snapshot: &Snapshot) -> Result<(), LogError> {
-        let number = self.snapshot.as_ref().map_or(1, |held| held.number + 1);
-        for (part, bytes) in cut(&snapshot.state) {
+        let number = self.snapshot.as_ref().map_or(1, |stored| stored.number + 1);
+        for (part, bytes) in split_into_parts(&snapshot.state) {
             self.put(&key(STATES, number, part), &bytes)?;
         }
-        // The parts before what makes them count, and that before the removal of the former: so at every moment one
-        // whole snapshot is durable.
-        self.barrier()?;
-        let held = SnapshotRecord { number, position: snapshot.position, parts: parts_of(&snapshot.state) };
-        self.put(SNAPSHOT, &held)?;
-        self.barrier()?;
-        self.snapshot = Some(held);
-        self.forgotten.push_back((key(STATES, number - 1, 0), key(STATES, number - 1, u32::MAX)));
+        // Sync the parts before the record that commits them, and that record before removing the previous snapshot, so that one complete snapshot is always durable.
+        self.sync()?;
+        let stored = SnapshotRecord { number, position: snapshot.position, parts: part_count(&snapshot.state) };
+        self.put(SNAPSHOT, &stored)?;
+        self.sync()?;
+        self.snapshot = Some(stored);
+        self.obsolete.push_back((key(STATES, number - 1, 0), key(STATES, number - 1, u32::MAX)));
         Ok(())
     }
 
     fn trim(&mut self, epoch: Epoch, up_to: LogPosition) -> Result<(), LogError> {
-        if self.head.admit_trim(epoch, up_to)? {
+        if self.head.check_trim(epoch, up_to)? {
             self.put(TRIMMED, &up_to)?;
-            self.barrier()?;
+            self.sync()?;
             let from = std::mem::replace(&mut self.head.trimmed, up_to);
-            self.forgotten.push_back((key(ENTRIES, from.next().0, 0), key(ENTRIES, up_to.0, u32::MAX)));
+            self.obsolete.push_back((key(ENTRIES, from.next().0, 0), key(ENTRIES, up_to.0, u32::MAX)));
         }
         Ok(())
     }
 
-    /// Removes at most so many values that count no more.
-    fn remove_some(&mut self, most: usize) -> Result<(), LogError> {
-        let mut left = most;
+    /// Removes at most `limit` obsolete values.
+    fn remove_some(&mut self, limit: usize) -> Result<(), LogError> {
+        let mut left = limit;
         while left > 0
-            && let Some((from, to)) = self.forgotten.pop_front()
+            && let Some((from, to)) = self.obsolete.pop_front()
         {
             let found = self.db.range(&from[..]..=&to[..]).keys().take(left);
             let found: Vec<IVec> = found.collect::<Result<_, _>>().map_err(|e| self.failed(&e))?;
-            found.iter().try_for_each(|held| self.remove(held))?;
+            found.iter().try_for_each(|stored_key| self.remove(stored_key))?;
             if let Some(last) = found.last().filter(|_| found.len() == left) {
-                self.forgotten.push_front((last.to_vec(), to));
+                self.obsolete.push_front((last.to_vec(), to));
             }
             left -= found.len();
         }
@@ -302,17 +293,17 @@ impl SledStore {
 
     /// The newest snapshot's state, with its position.
     fn read_state(&self) -> Result<Option<Snapshot>, LogError> {
-        let Some(held) = &self.snapshot else { return Ok(None) };
+        let Some(stored) = &self.snapshot else { return Ok(None) };
         let mut state = BytesMut::new();
-        for part in 0..held.parts {
-            let bytes: Option<Bytes> = self.get(&key(STATES, held.number, part))?;
+        for part in 0..stored.parts {
+            let bytes: Option<Bytes> = self.get(&key(STATES, stored.number, part))?;
             let bytes = bytes.ok_or_else(|| self.damaged(&format!("part {part} of its snapshot is missing")))?;
             state.extend_from_slice(&bytes);
         }
-        Ok(Some(Snapshot { position: held.position, state: state.freeze() }))
+        Ok(Some(Snapshot { position: stored.position, state: state.freeze() }))
     }
 
-    /// One entry, or `None` when not all of it is there.
+    /// Returns one entry, or `None` if any of its parts is missing.
     fn get_entry(&self, position: LogPosition) -> Result<Option<LogRecord>, LogError> {
         let Some(first) = self.get::<EntryRecord>(&key(ENTRIES, position.0, 0))? else { return Ok(None) };
         if first.parts == 1 {
@@ -330,24 +321,24 @@ impl SledStore {
     }
 
     fn remove_all(&mut self) -> Result<(), LogError> {
-        self.db.iter().keys().try_for_each(|held| self.remove(&held.map_err(|e| self.failed(&e))?))
+        self.db.iter().keys().try_for_each(|stored_key| self.remove(&stored_key.map_err(|e| self.failed(&e))?))
     }
 
     fn remove_entries(&mut self, from: LogPosition, up_to: LogPosition) -> Result<(), LogError> {
         let range = key(ENTRIES, from.0, 0)..=key(ENTRIES, up_to.0, u32::MAX);
-        for held in self.db.range(range).keys() {
-            let held = held.map_err(|e| self.failed(&e))?;
-            self.remove(&held)?;
+        for stored_key in self.db.range(range).keys() {
+            let stored_key = stored_key.map_err(|e| self.failed(&e))?;
+            self.remove(&stored_key)?;
         }
         Ok(())
     }
 
-    fn remove_states(&mut self, number: impl Fn(u64) -> bool) -> Result<(), LogError> {
-        for held in self.db.scan_prefix([STATES]).keys() {
-            let held = held.map_err(|e| self.failed(&e))?;
-            let state = entry_position(&held).ok_or_else(|| self.damaged("a key is not a snapshot's"))?;
-            if number(state.0) {
-                self.remove(&held)?;
+    fn remove_states(&mut self, is_obsolete: impl Fn(u64) -> bool) -> Result<(), LogError> {
+        for stored_key in self.db.scan_prefix([STATES]).keys() {
+            let stored_key = stored_key.map_err(|e| self.failed(&e))?;
+            let state = entry_position(&stored_key).ok_or_else(|| self.damaged("a key is not a snapshot's"))?;
+            if is_obsolete(state.0) {
+                self.remove(&stored_key)?;
             }
         }
         Ok(())
@@ -363,31 +354,31 @@ impl SledStore {
 
     fn put<T: Serialize>(&mut self, key: &[u8], value: &T) -> Result<(), LogError> {
         let value = codec::encode(FORMAT_VERSION, value).map_err(|e: CodecError| self.damaged(&e.to_string()))?;
-        self.written(value.len())?;
+        self.count_unsynced(value.len())?;
         self.db.insert(key, value).map(drop).map_err(|e| self.failed(&e))
     }
 
     fn remove(&mut self, key: &IVec) -> Result<(), LogError> {
-        // The page is written again without it.
-        self.written(SLED_VALUE_BYTES)?;
+        // A removal rewrites the page, so it counts as a write.
+        self.count_unsynced(SLED_VALUE_BYTES)?;
         self.db.remove(key).map(drop).map_err(|e| self.failed(&e))
     }
 
-    fn written(&mut self, bytes: usize) -> Result<(), LogError> {
+    fn count_unsynced(&mut self, bytes: usize) -> Result<(), LogError> {
         self.unsynced += bytes;
-        if self.unsynced > SLED_UNSYNCED_BYTES { self.barrier() } else { Ok(()) }
+        if self.unsynced > SLED_UNSYNCED_BYTES { self.sync() } else { Ok(()) }
     }
 
-    /// Everything written so far is durable when this returns.
-    fn barrier(&mut self) -> Result<(), LogError> {
+    /// Makes everything written so far durable.
+    fn sync(&mut self) -> Result<(), LogError> {
         self.db.flush().map_err(|e| self.failed(&e))?;
         self.file.sync_data().map_err(|e| poisoned(&self.dir, &e))?;
         self.unsynced = 0;
         Ok(())
     }
 
-    fn damaged(&self, what: &str) -> LogError {
-        LogError::Damaged(format!("{}: {what}", self.dir.display()))
+    fn damaged(&self, message: &str) -> LogError {
+        LogError::Damaged(format!("{}: {message}", self.dir.display()))
     }
 
     fn failed(&self, error: &::sled::Error) -> LogError {
@@ -409,18 +400,18 @@ fn poisoned(dir: &Path, error: &dyn std::fmt::Display) -> LogError {
 }
 
 fn open_sled(dir: &Path) -> Result<Db, LogError> {
-    let patience = Instant::now() + Duration::from_millis(OWNER_WAIT_MS);
+    let deadline = Instant::now() + Duration::from_millis(OWNER_WAIT_MS);
     let config = ::sled::Config::new()
         .path(dir)
         .mode(::sled::Mode::LowSpace)
         .cache_capacity(SLED_CACHE_BYTES)
-        // Nothing is written behind the engine's back: every write is followed by a barrier of its own.
+        // Disable background flushes: the engine syncs after every write itself.
         .flush_every_ms(None);
     loop {
-        // sled gives up its own lock a moment after it was dropped, when its last thread has ended.
+        // sled releases its lock shortly after it is dropped, when its last thread exits.
         match config.open() {
             Err(::sled::Error::Io(e)) if e.to_string().contains("acquire lock") => {
-                if Instant::now() > patience {
+                if Instant::now() > deadline {
                     return Err(LogError::Unavailable(format!("{}: {e}", dir.display())));
                 }
                 std::thread::sleep(Duration::from_millis(20));
@@ -430,7 +421,7 @@ fn open_sled(dir: &Path) -> Result<Db, LogError> {
     }
 }
 
-/// Syncs a folder and everything in it.
+/// Syncs a directory and everything in it.
 fn sync_tree(dir: &Path) -> std::io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
@@ -450,20 +441,20 @@ fn entry_position(key: &[u8]) -> Option<LogPosition> {
     Some(LogPosition(u64::from_be_bytes(key.get(1..9)?.try_into().ok()?)))
 }
 
-/// An empty entry has one part, too: it is that part which says that the entry is there.
-fn parts_of(bytes: &Bytes) -> u32 {
+/// Returns the number of parts. An empty entry also has one, because part 0 marks the entry as present.
+fn part_count(bytes: &Bytes) -> u32 {
     u32::try_from(bytes.len().div_ceil(SLED_VALUE_BYTES).max(1)).unwrap_or(u32::MAX)
 }
 
-fn cut(bytes: &Bytes) -> impl DoubleEndedIterator<Item = (u32, Bytes)> {
-    (0..parts_of(bytes)).map(|part| {
+fn split_into_parts(bytes: &Bytes) -> impl DoubleEndedIterator<Item = (u32, Bytes)> {
+    (0..part_count(bytes)).map(|part| {
         let from = part as usize * SLED_VALUE_BYTES;
         (part, bytes.slice(from..bytes.len().min(from + SLED_VALUE_BYTES)))
     })
 }
 
-/// Runs a call on sled, which panics where it cannot make sense of its own pages.
-fn caught<T>(dir: &Path, call: impl FnOnce() -> Result<T, LogError>) -> Result<T, LogError> {
+/// Runs a call on sled and converts a panic to an error. sled panics when it cannot parse its own pages.
+fn catch_panic<T>(dir: &Path, call: impl FnOnce() -> Result<T, LogError>) -> Result<T, LogError> {
     catch_unwind(AssertUnwindSafe(call))
         .unwrap_or_else(|_| Err(LogError::Damaged(format!("{}: sled cannot read its own data", dir.display()))))
 }
@@ -471,18 +462,18 @@ fn caught<T>(dir: &Path, call: impl FnOnce() -> Result<T, LogError>) -> Result<T
 #[async_trait]
 impl TransactionLog for SledLog {
     async fn open(&mut self, owner: &str) -> Result<Opened, LogError> {
-        self.recovered(owner, SledStore::take_over)
+        self.with_recovered(owner, SledStore::take_over)
     }
 
     async fn inspect(&mut self) -> Result<Option<Opened>, LogError> {
         if !self.dir.join("db").exists() {
             return Ok(None);
         }
-        self.recovered("a reader", |store| Ok(store.head.inspected()))
+        self.with_recovered("a reader", |store| Ok(store.head.inspected()))
     }
 
     async fn restore(&mut self, log_id: &str, epoch: Epoch, snapshot: Snapshot) -> Result<(), LogError> {
-        self.recovered("a restore", |store| store.restore(log_id, epoch, &snapshot))
+        self.with_recovered("a restore", |store| store.restore(log_id, epoch, &snapshot))
     }
 
     async fn append(&mut self, expected: LogPosition, epoch: Epoch, entry: Bytes) -> Result<LogPosition, LogError> {

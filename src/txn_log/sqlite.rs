@@ -1,13 +1,11 @@
-//! The SQLite engine: one file, which several processes of one machine may open; the newest fences the others.
+//! The SQLite engine: one file that several processes on one machine may open; the newest fences the others.
 //!
-//! WAL mode with `synchronous=FULL`: a commit returns once its frames are synced, and readers see only what is synced.
-//! Every call that writes takes the write lock first (`BEGIN IMMEDIATE`) and reads the epoch inside it. All values carry a
-//! version byte and a checksum ([`codec`]), which SQLite's pages lack.
+//! It uses WAL mode with `synchronous=FULL`: a commit returns once its frames are synced, and readers see only synced data. Every writing call first acquires the write lock (`BEGIN IMMEDIATE`) and reads the epoch under it. All values carry a version byte and a checksum ([`codec`]), because SQLite's pages have none.
 
 use super::handle::Handle;
 use super::head::{Head, Page};
 use super::owner::create_durably;
-use super::witness::Witness;
+use super::witness::WitnessFile;
 use super::{LogError, LogRecord, Opened, Snapshot, TransactionLog};
 use crate::limits::{OWNER_WAIT_MS, SQLITE_ROW_BYTES, SQLITE_WAL_BYTES};
 use crate::record::codec;
@@ -20,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// `unto`: what SQLite's header says of a transaction log.
+/// ASCII `unto`: the application ID in SQLite's header that identifies a transaction log.
 const APPLICATION_ID: i32 = 0x756e_746f;
 /// The version byte of every value, and SQLite's `user_version`.
 const FORMAT_VERSION: u8 = 1;
@@ -31,7 +29,7 @@ const SCHEMA: &str = "
     CREATE TABLE state (part INTEGER PRIMARY KEY, value BLOB NOT NULL) STRICT;
 ";
 
-/// Everything but the last position, which is that of the last row.
+/// The stored head. The last position is omitted, because the last row determines it.
 #[derive(Serialize, Deserialize)]
 struct HeadRecord {
     log_id: String,
@@ -46,7 +44,7 @@ struct EntryRecord {
     bytes: Bytes,
 }
 
-/// One part of a snapshot, and how many there are.
+/// One part of a snapshot, with the total number of parts.
 #[derive(Serialize, Deserialize)]
 struct StateRecord {
     parts: u32,
@@ -60,20 +58,20 @@ pub struct SqliteLog {
 }
 
 impl SqliteLog {
-    /// A log in this file. Nothing is touched before `open`.
+    /// Creates a handle for a log in this file. Nothing is accessed before `open`.
     #[must_use]
     pub fn new(file: impl Into<PathBuf>) -> Self {
         Self { file: file.into(), handle: Handle::Closed }
     }
 
-    fn recovered<T>(&mut self, call: impl FnOnce(&mut SqliteStore) -> Result<T, LogError>) -> Result<T, LogError> {
+    fn with_recovered<T>(&mut self, call: impl FnOnce(&mut SqliteStore) -> Result<T, LogError>) -> Result<T, LogError> {
         self.handle.open_with(|| SqliteStore::open(&self.file), SqliteStore::recover, call)
     }
 }
 
 struct SqliteStore {
     file: PathBuf,
-    witness: Witness,
+    witness: WitnessFile,
     connection: Connection,
 }
 
@@ -87,8 +85,8 @@ impl SqliteStore {
             connection.busy_timeout(Duration::from_millis(OWNER_WAIT_MS))?;
             Ok(connection)
         };
-        let witness = Witness::open(file.with_added_extension("witness"))?;
-        Ok(Self { file: file.into(), witness, connection: open().map_err(|e| failed(file, &e))? })
+        let witness = WitnessFile::open(file.with_added_extension("witness"))?;
+        Ok(Self { file: file.into(), witness, connection: open().map_err(|e| sqlite_error(file, &e))? })
     }
 
     fn recover(&mut self) -> Result<(), LogError> {
@@ -96,24 +94,24 @@ impl SqliteStore {
         self.check()
     }
 
-    /// Checks that the file is a log before anything is changed in it, or makes it one.
+    /// Initializes an empty file as a log, or verifies that the file is one before changing anything in it.
     fn prepare(&mut self) -> Result<(), LogError> {
         let file = self.file.clone();
-        let failed = |e: rusqlite::Error| failed(&file, &e);
+        let failed = |e: rusqlite::Error| sqlite_error(&file, &e);
         let c = &mut self.connection;
-        let known = |c: &Connection| -> rusqlite::Result<(i32, i32, i64)> {
+        let identify = |c: &Connection| -> rusqlite::Result<(i32, i32, i64)> {
             Ok((
                 c.pragma_query_value(None, "application_id", |row| row.get(0))?,
                 c.pragma_query_value(None, "user_version", |row| row.get(0))?,
                 c.query_row("SELECT count(*) FROM sqlite_schema", [], |row| row.get(0))?,
             ))
         };
-        if known(c).map_err(failed)? == (0, 0, 0) {
-            // Only a database without tables takes this setting.
+        if identify(c).map_err(failed)? == (0, 0, 0) {
+            // This setting takes effect only before any table exists.
             c.pragma_update(None, "auto_vacuum", "FULL").map_err(failed)?;
         }
         let t = c.transaction_with_behavior(TransactionBehavior::Immediate).map_err(failed)?;
-        match known(&t).map_err(failed)? {
+        match identify(&t).map_err(failed)? {
             (0, 0, 0) => {
                 t.execute_batch(SCHEMA).map_err(failed)?;
                 t.pragma_update(None, "application_id", APPLICATION_ID).map_err(failed)?;
@@ -140,7 +138,7 @@ impl SqliteStore {
         c.pragma_update(None, "journal_size_limit", SQLITE_WAL_BYTES).map_err(failed)
     }
 
-    /// Runs one call under the write lock, and commits what it did, and the head that it leaves, unless it failed.
+    /// Runs one call under the write lock. If it succeeds, commits its changes and records the resulting head in the witness file.
     fn write<T>(
         &mut self,
         call: impl FnOnce(&Transaction<'_>, &mut Head) -> Result<T, Failure>,
@@ -149,16 +147,16 @@ impl SqliteStore {
         let run = || -> Result<(T, Head), Failure> {
             let t = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
             let mut head = get_head(&t)?;
-            let answer = call(&t, &mut head)?;
+            let result = call(&t, &mut head)?;
             t.commit()?;
-            Ok((answer, head))
+            Ok((result, head))
         };
-        let (answer, head) = run().map_err(|e| e.at(&self.file))?;
-        self.witness.note(&head)?;
-        Ok(answer)
+        let (result, head) = run().map_err(|e| e.at(&self.file))?;
+        self.witness.record(&head)?;
+        Ok(result)
     }
 
-    /// Runs one call over one state of the log.
+    /// Runs one call in a read transaction, on a consistent view of the log.
     fn read<T>(&mut self, call: impl FnOnce(&Transaction<'_>, Head) -> Result<T, Failure>) -> Result<T, LogError> {
         let file = self.file.clone();
         let run = || -> Result<T, Failure> {
@@ -169,7 +167,7 @@ impl SqliteStore {
         run().map_err(|e| e.at(&file))
     }
 
-    /// Every position, every checksum, and that nothing is missing, once for each time the log is opened.
+    /// Verifies every position and checksum, and that nothing is missing. Runs once each time the log is opened.
     fn check(&mut self) -> Result<(), LogError> {
         let head = self.read(|t, head| {
             let mut next = head.trimmed.next();
@@ -183,7 +181,7 @@ impl SqliteStore {
                 decode::<EntryRecord>(row.get_ref(1)?.as_blob()?, &|| format!("entry {position}"))?;
                 next = position.next();
             }
-            if head.snapshot.is_some_and(|held| held > head.last) {
+            if head.snapshot.is_some_and(|snapshot_at| snapshot_at > head.last) {
                 return Err(Failure::Damaged(format!("its last entry {} is below its snapshot", head.last)));
             }
             get_state(t, &head)?;
@@ -194,7 +192,7 @@ impl SqliteStore {
 
     fn append(&mut self, expected: LogPosition, epoch: Epoch, bytes: Bytes) -> Result<LogPosition, LogError> {
         self.write(|t, head| {
-            head.admit_append(expected, epoch)?;
+            head.check_append(expected, epoch)?;
             let value = encode(&EntryRecord { epoch, bytes })?;
             t.prepare_cached("INSERT INTO entry (position, value) VALUES (?1, ?2)")?
                 .execute(params![row_id(expected)?, value])?;
@@ -205,15 +203,15 @@ impl SqliteStore {
 
     fn read_page(&mut self, from: LogPosition, max_bytes: usize) -> Result<Vec<LogRecord>, LogError> {
         self.read(|t, head| {
-            let from = head.admit_read(from)?;
+            let from = head.check_read(from)?;
             let mut page = Page::new(max_bytes);
             let mut entries =
                 t.prepare_cached("SELECT position, value FROM entry WHERE position >= ?1 ORDER BY position")?;
             let mut rows = entries.query([row_id(from)?])?;
             while let Some(row) = rows.next()? {
                 let position = position_of(row.get(0)?)?;
-                let held: EntryRecord = decode(row.get_ref(1)?.as_blob()?, &|| format!("entry {position}"))?;
-                if !page.push(LogRecord { position, epoch: held.epoch, entry: held.bytes }) {
+                let stored: EntryRecord = decode(row.get_ref(1)?.as_blob()?, &|| format!("entry {position}"))?;
+                if !page.push(LogRecord { position, epoch: stored.epoch, entry: stored.bytes }) {
                     break;
                 }
             }
@@ -223,7 +221,7 @@ impl SqliteStore {
 
     fn write_snapshot(&mut self, epoch: Epoch, snapshot: &Snapshot) -> Result<(), LogError> {
         self.write(|t, head| {
-            head.admit_snapshot(epoch, snapshot.position)?;
+            head.check_snapshot(epoch, snapshot.position)?;
             put_state(t, &snapshot.state)?;
             head.snapshot = Some(snapshot.position);
             put_head(t, head)
@@ -233,7 +231,7 @@ impl SqliteStore {
 
     fn trim(&mut self, epoch: Epoch, up_to: LogPosition) -> Result<(), LogError> {
         let trimmed = self.write(|t, head| {
-            let trims = head.admit_trim(epoch, up_to)?;
+            let trims = head.check_trim(epoch, up_to)?;
             if trims {
                 head.trimmed = up_to;
                 put_head(t, head)?;
@@ -244,19 +242,18 @@ impl SqliteStore {
         if trimmed { self.checkpoint() } else { Ok(()) }
     }
 
-    /// Moves what was written into the database file, so that both files stay as small as what they hold. Another
-    /// process that reads at this moment only puts it off.
+    /// Checkpoints the WAL into the database file, so that neither file grows beyond its contents. A concurrent reader in another process only postpones this.
     fn checkpoint(&mut self) -> Result<(), LogError> {
         let busy: i64 = self
             .connection
             .query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0))
-            .map_err(|e| failed(&self.file, &e))?;
+            .map_err(|e| sqlite_error(&self.file, &e))?;
         tracing::debug!(busy, "checkpoint");
         Ok(())
     }
 }
 
-/// How a call inside a transaction failed; the file's name is added outside.
+/// An error inside a SQLite transaction. The caller adds the file name.
 enum Failure {
     Refused(LogError),
     Damaged(String),
@@ -267,8 +264,8 @@ impl Failure {
     fn at(self, file: &Path) -> LogError {
         match self {
             Self::Refused(error) => error,
-            Self::Damaged(what) => LogError::Damaged(format!("{}: {what}", file.display())),
-            Self::Sqlite(error) => failed(file, &error),
+            Self::Damaged(message) => LogError::Damaged(format!("{}: {message}", file.display())),
+            Self::Sqlite(error) => sqlite_error(file, &error),
         }
     }
 }
@@ -291,15 +288,15 @@ impl From<rusqlite::types::FromSqlError> for Failure {
     }
 }
 
-/// SQLite never leaves a commit open to doubt but by an I/O error, and that is final.
-fn failed(file: &Path, error: &rusqlite::Error) -> LogError {
-    let what = format!("{}: {error}", file.display());
+/// Converts a SQLite error. It is never `Indeterminate`: only an I/O error leaves a commit in doubt, and that is fatal.
+fn sqlite_error(file: &Path, error: &rusqlite::Error) -> LogError {
+    let message = format!("{}: {error}", file.display());
     match error.sqlite_error_code() {
         Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked) => {
-            LogError::Unavailable(format!("{what}; another process holds the file's write lock"))
+            LogError::Unavailable(format!("{message}; another process holds the file's write lock"))
         }
-        Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => LogError::Damaged(what),
-        _ => LogError::Poisoned(what),
+        Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => LogError::Damaged(message),
+        _ => LogError::Poisoned(message),
     }
 }
 
@@ -307,10 +304,10 @@ fn get_head(t: &Transaction<'_>) -> Result<Head, Failure> {
     let value: Option<Vec<u8>> =
         t.prepare_cached("SELECT value FROM head")?.query_row([], |row| row.get(0)).optional()?;
     let value = value.ok_or_else(|| Failure::Damaged("its head is missing".into()))?;
-    let held: HeadRecord = decode(&value, &|| "its head".into())?;
+    let stored: HeadRecord = decode(&value, &|| "its head".into())?;
     let last: Option<i64> = t.prepare_cached("SELECT max(position) FROM entry")?.query_row([], |row| row.get(0))?;
-    let last = last.map_or(Ok(held.trimmed), position_of)?;
-    Ok(Head { log_id: held.log_id, epoch: held.epoch, last, trimmed: held.trimmed, snapshot: held.snapshot })
+    let last = last.map_or(Ok(stored.trimmed), position_of)?;
+    Ok(Head { log_id: stored.log_id, epoch: stored.epoch, last, trimmed: stored.trimmed, snapshot: stored.snapshot })
 }
 
 fn put_head(t: &Transaction<'_>, head: &Head) -> Result<(), Failure> {
@@ -323,7 +320,7 @@ fn put_head(t: &Transaction<'_>, head: &Head) -> Result<(), Failure> {
 fn put_state(t: &Transaction<'_>, state: &Bytes) -> Result<(), Failure> {
     t.execute("DELETE FROM state", [])?;
     let mut insert = t.prepare_cached("INSERT INTO state (part, value) VALUES (?1, ?2)")?;
-    // An empty state has one part, too.
+    // An empty state also has one part.
     let parts = u32::try_from(state.len().div_ceil(SQLITE_ROW_BYTES).max(1)).unwrap_or(u32::MAX);
     for part in 0..parts {
         let from = part as usize * SQLITE_ROW_BYTES;
@@ -338,17 +335,17 @@ fn get_state(t: &Transaction<'_>, head: &Head) -> Result<Option<Snapshot>, Failu
     let mut state = BytesMut::new();
     let mut parts = t.prepare_cached("SELECT part, value FROM state ORDER BY part")?;
     let mut rows = parts.query([])?;
-    let (mut next, mut parts_said) = (0, 1);
+    let (mut next, mut declared_parts) = (0, 1);
     while let Some(row) = rows.next()? {
         let part: u32 = row.get(0)?;
-        let held: StateRecord = decode(row.get_ref(1)?.as_blob()?, &|| format!("part {part} of its snapshot"))?;
+        let stored: StateRecord = decode(row.get_ref(1)?.as_blob()?, &|| format!("part {part} of its snapshot"))?;
         if part != next {
             break;
         }
-        (next, parts_said) = (part + 1, held.parts);
-        state.extend_from_slice(&held.bytes);
+        (next, declared_parts) = (part + 1, stored.parts);
+        state.extend_from_slice(&stored.bytes);
     }
-    if next != parts_said {
+    if next != declared_parts {
         return Err(Failure::Damaged(format!("part {next} of its snapshot is missing")));
     }
     Ok(Some(Snapshot { position, state: state.freeze() }))
@@ -358,11 +355,11 @@ fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, Failure> {
     codec::encode(FORMAT_VERSION, value).map_err(|e| Failure::Damaged(e.to_string()))
 }
 
-fn decode<T: DeserializeOwned>(bytes: &[u8], what: &dyn Fn() -> String) -> Result<T, Failure> {
-    codec::decode(FORMAT_VERSION, bytes).map_err(|e| Failure::Damaged(format!("{}: {e}", what())))
+fn decode<T: DeserializeOwned>(bytes: &[u8], describe: &dyn Fn() -> String) -> Result<T, Failure> {
+    codec::decode(FORMAT_VERSION, bytes).map_err(|e| Failure::Damaged(format!("{}: {e}", describe())))
 }
 
-/// SQLite counts to 2^63; a log does not get there.
+/// Converts a position to a row ID. Row IDs end at 2^63, which a log never reaches.
 fn row_id(position: LogPosition) -> Result<i64, Failure> {
     i64::try_from(position.0)
         .map_err(|_| Failure::Refused(LogError::Damaged(format!("no entry can stand at {position}"))))
@@ -375,7 +372,7 @@ fn position_of(row_id: i64) -> Result<LogPosition, Failure> {
 #[async_trait]
 impl TransactionLog for SqliteLog {
     async fn open(&mut self, _owner: &str) -> Result<Opened, LogError> {
-        self.recovered(|store| {
+        self.with_recovered(|store| {
             store.write(|t, head| {
                 head.epoch.0 += 1;
                 put_head(t, head)?;
@@ -388,11 +385,11 @@ impl TransactionLog for SqliteLog {
         if !self.file.exists() {
             return Ok(None);
         }
-        self.recovered(|store| store.read(|_, head| Ok(head.inspected())))
+        self.with_recovered(|store| store.read(|_, head| Ok(head.inspected())))
     }
 
     async fn restore(&mut self, log_id: &str, epoch: Epoch, snapshot: Snapshot) -> Result<(), LogError> {
-        self.recovered(|store| {
+        self.with_recovered(|store| {
             store.write(|t, head| {
                 *head = head.restored(log_id, epoch, snapshot.position)?;
                 t.execute("DELETE FROM entry", [])?;

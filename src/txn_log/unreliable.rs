@@ -1,7 +1,6 @@
-//! A log behind a bad network: the wrapper that every engine, and everything built on one, is tested through.
+//! A wrapper that injects network faults. Every engine, and everything built on one, is tested through it.
 //!
-//! It does to calls what a network does: some never arrive, of some the answer is lost, and some arrive late, after
-//! later calls, even after another owner's. It is seeded: the same seed and the same calls give the same faults.
+//! Some requests never arrive, some responses are lost, and some requests arrive late: after later calls, even after those of another owner. It is deterministic: the same seed and the same calls produce the same faults.
 
 use super::{LogError, LogRecord, Opened, Snapshot, TransactionLog};
 use crate::record::{Epoch, LogPosition};
@@ -11,34 +10,34 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::collections::VecDeque;
 
-/// How often what goes wrong, each as a probability; what is left goes well.
+/// The probability of each kind of fault. All remaining calls are unaffected.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct FaultRates {
-    /// The call never arrives. Half the time the caller knows ([`LogError::Unavailable`]).
+    /// The request never arrives. In half of the cases the caller knows this ([`LogError::Unavailable`]).
     pub lost_request: f64,
-    /// The call did what it did, and the caller does not hear of it.
-    pub lost_answer: f64,
+    /// The call is executed, but its response is lost.
+    pub lost_response: f64,
     /// The append arrives after a later call, or when [`Unreliable::deliver_late`] is called.
     pub late: f64,
 }
 
 impl FaultRates {
-    pub const NONE: Self = Self { lost_request: 0.0, lost_answer: 0.0, late: 0.0 };
-    /// Every other call goes wrong in some way.
-    pub const MANY: Self = Self { lost_request: 0.2, lost_answer: 0.2, late: 0.1 };
+    pub const NONE: Self = Self { lost_request: 0.0, lost_response: 0.0, late: 0.0 };
+    /// Half of all calls have some fault.
+    pub const MANY: Self = Self { lost_request: 0.2, lost_response: 0.2, late: 0.1 };
     /// Every append arrives late.
-    pub const ALL_LATE: Self = Self { lost_request: 0.0, lost_answer: 0.0, late: 1.0 };
+    pub const ALL_LATE: Self = Self { lost_request: 0.0, lost_response: 0.0, late: 1.0 };
 }
 
-/// What happens to one call.
+/// The fault injected into one call.
 enum Fault {
     None,
     LostRequest { known: bool },
-    LostAnswer,
+    LostResponse,
     Late,
 }
 
-/// An engine behind a bad network.
+/// An engine behind a simulated unreliable network.
 pub struct Unreliable<L> {
     engine: L,
     rng: SmallRng,
@@ -51,34 +50,34 @@ impl<L: TransactionLog> Unreliable<L> {
         Self { engine, rng: SmallRng::seed_from_u64(seed), faults, late: VecDeque::new() }
     }
 
-    /// Changes what goes wrong from now on.
+    /// Sets the fault rates for subsequent calls.
     pub fn set_faults(&mut self, faults: FaultRates) {
         self.faults = faults;
     }
 
-    /// Delivers everything that is late; answers how many of the appends landed.
+    /// Delivers all delayed appends, and returns how many of them were stored.
     ///
     /// # Errors
-    /// [`LogError::Poisoned`] and [`LogError::Damaged`] of the engine: no network hides those.
+    /// Passes on [`LogError::Poisoned`] and [`LogError::Damaged`] from the engine, which a network would not hide.
     pub async fn deliver_late(&mut self) -> Result<usize, LogError> {
-        let mut landed = 0;
+        let mut stored = 0;
         while let Some((position, epoch, entry)) = self.late.pop_front() {
             match self.engine.append(position, epoch, entry).await {
-                Ok(_) => landed += 1,
+                Ok(_) => stored += 1,
                 Err(error @ (LogError::Poisoned(_) | LogError::Damaged(_))) => return Err(error),
                 Err(_) => {}
             }
         }
-        Ok(landed)
+        Ok(stored)
     }
 
     fn fault(&mut self) -> Fault {
         let at = self.rng.random::<f64>();
-        let FaultRates { lost_request, lost_answer, late } = self.faults;
+        let FaultRates { lost_request, lost_response: lost_answer, late } = self.faults;
         if at < lost_request {
             Fault::LostRequest { known: self.rng.random() }
         } else if at < lost_request + lost_answer {
-            Fault::LostAnswer
+            Fault::LostResponse
         } else if at < lost_request + lost_answer + late {
             Fault::Late
         } else {
@@ -86,7 +85,7 @@ impl<L: TransactionLog> Unreliable<L> {
         }
     }
 
-    /// What is late arrives behind about every other call.
+    /// Delivers the delayed appends after about half of the calls.
     async fn sometimes_deliver(&mut self) -> Result<(), LogError> {
         if !self.late.is_empty() && self.rng.random() {
             self.deliver_late().await?;
@@ -103,28 +102,28 @@ fn unknown() -> LogError {
     LogError::Indeterminate("injected: no answer".into())
 }
 
-/// An answer that was lost. That storage failed or is damaged is not lost: the next call would say it again.
-fn lose<T>(answer: Result<T, LogError>) -> Result<T, LogError> {
-    match answer {
+/// Simulates a lost response. Storage failures and corruption are passed on, since the next call would report them again.
+fn lose_response<T>(result: Result<T, LogError>) -> Result<T, LogError> {
+    match result {
         Err(error @ (LogError::Poisoned(_) | LogError::Damaged(_))) => Err(error),
         _ => Err(unknown()),
     }
 }
 
 fn unavailable<T>(error: LogError) -> Result<T, LogError> {
-    Err(error.of_repeatable())
+    Err(error.for_idempotent_call())
 }
 
 #[async_trait]
 impl<L: TransactionLog> TransactionLog for Unreliable<L> {
     async fn open(&mut self, owner: &str) -> Result<Opened, LogError> {
-        let answer = match self.fault() {
+        let result = match self.fault() {
             Fault::None | Fault::Late => self.engine.open(owner).await,
             Fault::LostRequest { known } => unavailable(not_sent(known)),
-            Fault::LostAnswer => lose(self.engine.open(owner).await).or_else(unavailable),
+            Fault::LostResponse => lose_response(self.engine.open(owner).await).or_else(unavailable),
         };
         self.sometimes_deliver().await?;
-        answer
+        result
     }
 
     async fn open_after(&mut self, owner: &str, seen: Option<Epoch>) -> Result<Opened, LogError> {
@@ -140,52 +139,52 @@ impl<L: TransactionLog> TransactionLog for Unreliable<L> {
     }
 
     async fn append(&mut self, expected: LogPosition, epoch: Epoch, entry: Bytes) -> Result<LogPosition, LogError> {
-        let (answer, late) = match self.fault() {
+        let (result, late) = match self.fault() {
             Fault::None => (self.engine.append(expected, epoch, entry).await, None),
             Fault::LostRequest { known } => (Err(not_sent(known)), None),
-            Fault::LostAnswer => (lose(self.engine.append(expected, epoch, entry).await), None),
+            Fault::LostResponse => (lose_response(self.engine.append(expected, epoch, entry).await), None),
             Fault::Late => (Err(unknown()), Some((expected, epoch, entry))),
         };
         self.sometimes_deliver().await?;
         self.late.extend(late);
-        answer
+        result
     }
 
     async fn read(&mut self, from: LogPosition, max_bytes: usize) -> Result<Vec<LogRecord>, LogError> {
-        let answer = match self.fault() {
+        let result = match self.fault() {
             Fault::None | Fault::Late => self.engine.read(from, max_bytes).await,
-            Fault::LostRequest { .. } | Fault::LostAnswer => unavailable(unknown()),
+            Fault::LostRequest { .. } | Fault::LostResponse => unavailable(unknown()),
         };
         self.sometimes_deliver().await?;
-        answer
+        result
     }
 
     async fn write_snapshot(&mut self, epoch: Epoch, snapshot: Snapshot) -> Result<(), LogError> {
-        let answer = match self.fault() {
+        let result = match self.fault() {
             Fault::None | Fault::Late => self.engine.write_snapshot(epoch, snapshot).await,
             Fault::LostRequest { known } => Err(not_sent(known)),
-            Fault::LostAnswer => lose(self.engine.write_snapshot(epoch, snapshot).await),
+            Fault::LostResponse => lose_response(self.engine.write_snapshot(epoch, snapshot).await),
         };
         self.sometimes_deliver().await?;
-        answer
+        result
     }
 
     async fn read_snapshot(&mut self) -> Result<Option<Snapshot>, LogError> {
-        let answer = match self.fault() {
+        let result = match self.fault() {
             Fault::None | Fault::Late => self.engine.read_snapshot().await,
-            Fault::LostRequest { .. } | Fault::LostAnswer => unavailable(unknown()),
+            Fault::LostRequest { .. } | Fault::LostResponse => unavailable(unknown()),
         };
         self.sometimes_deliver().await?;
-        answer
+        result
     }
 
     async fn trim(&mut self, epoch: Epoch, up_to: LogPosition) -> Result<(), LogError> {
-        let answer = match self.fault() {
+        let result = match self.fault() {
             Fault::None | Fault::Late => self.engine.trim(epoch, up_to).await,
             Fault::LostRequest { known } => Err(not_sent(known)),
-            Fault::LostAnswer => lose(self.engine.trim(epoch, up_to).await),
+            Fault::LostResponse => lose_response(self.engine.trim(epoch, up_to).await),
         };
         self.sometimes_deliver().await?;
-        answer
+        result
     }
 }

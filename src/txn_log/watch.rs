@@ -1,7 +1,6 @@
-//! Watching a log that several machines reach, without opening it: opening is taking.
+//! Watches a shared transaction log without opening it, because opening a log takes it over.
 //!
-//! Daemons tell each other that they live by heartbeats. These are stored beside the entries, over a connection of their own, so
-//! a snapshot of seconds delays none. They decide only when somebody tries to take over. Who may append is decided by the epoch.
+//! Daemons signal that they are alive with heartbeats. These are stored alongside the entries but use a separate connection, so a snapshot that takes seconds does not delay them. Heartbeats determine only when a daemon attempts a takeover; the epoch determines who may append.
 
 use super::LogError;
 use crate::record::Epoch;
@@ -9,24 +8,23 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
-/// What a watcher sees of a log.
+/// A log's current owner and heartbeats.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Watched {
-    /// The highest epoch, and the owner's name that came with it. `None` until somebody opens the log.
+pub struct WatchState {
+    /// The highest epoch and the name of its owner. `None` until the log is first opened.
     pub owner: Option<(Epoch, String)>,
-    /// Each daemon's last heartbeat, by its name. An engine may drop one that is older than a minute.
+    /// Each daemon's last heartbeat, by daemon name. An engine may drop heartbeats older than a minute.
     pub heartbeats: BTreeMap<String, Bytes>,
 }
 
-/// A connection beside a shared log. A call may be given up at any moment; the next one connects again if it must.
+/// A separate connection to a shared log. A call may be cancelled at any time; the next one reconnects if necessary.
 #[async_trait]
 pub trait LogWatch: Send {
-    /// Who owns the log now, and who is there. Creates and changes nothing.
-    async fn look(&mut self) -> Result<Watched, LogError>;
+    /// Returns the log's current owner and the heartbeats. Creates and changes nothing.
+    async fn poll(&mut self) -> Result<WatchState, LogError>;
 
-    /// Stores a daemon's heartbeat in place of its last one. It need not be durable, and the log need not exist yet.
-    async fn beat(&mut self, daemon: &str, heartbeat: Bytes) -> Result<(), LogError>;
+    /// Stores a daemon's heartbeat, replacing its previous one. It need not be durable, and the log need not exist yet.
+    async fn put_heartbeat(&mut self, daemon: &str, heartbeat: Bytes) -> Result<(), LogError>;
 
-    /// Removes a daemon's heartbeat.
-    async fn forget(&mut self, daemon: &str) -> Result<(), LogError>;
+    async fn remove_heartbeat(&mut self, daemon: &str) -> Result<(), LogError>;
 }

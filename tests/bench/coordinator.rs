@@ -1,5 +1,4 @@
-//! What a record costs the coordinator, with 0, 100,000 and 1,000,000 transactions waiting to commit beside it, and what
-//! those that wait cost in memory and in a snapshot. `cargo bench --bench coordinator`.
+//! Measures the coordinator's cost per record with 0, 100,000 and 1,000,000 transactions waiting to commit, and the memory and snapshot size of those transactions. Run with `cargo bench --bench coordinator`.
 
 #![allow(clippy::unwrap_used, reason = "a bench that cannot set itself up has nothing to measure")]
 
@@ -9,10 +8,10 @@ use untorn::coordinator::{
 use untorn::record::{Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId};
 
 const TABLETS: [ReplicaTabletId; 2] = [ReplicaTabletId(0), ReplicaTabletId(1)];
-/// Transactions a report tells of, about what a puller gathers at full speed.
+/// Transactions per report, about what a puller collects at full speed.
 const BATCH: u64 = 64;
 
-/// One coordinator, the puller of each of its streams, and tablets that do at once what they are asked.
+/// A coordinator, a stand-in puller for each of its streams, and tablets that apply decisions immediately.
 struct Bench {
     machine: Coordinator,
     checkpoints: [OpId; 2],
@@ -65,7 +64,7 @@ impl Bench {
         self.machine.handle_report(self.time(), report).unwrap();
     }
 
-    /// Takes entries and outputs, as the runtime does after every input.
+    /// Drains entries and outputs, as the runtime does after every input.
     fn run(&mut self) {
         let mut last = self.machine.durable();
         while let Some(entry) = self.machine.poll_entry() {
@@ -78,7 +77,7 @@ impl Bench {
             }
         }
         for tablet in TABLETS {
-            self.machine.handle_applied(tablet, Applied { heard: last, applied: last });
+            self.machine.handle_applied(tablet, Applied { received: last, applied: last });
         }
     }
 
@@ -177,10 +176,10 @@ fn ordered(bench: &mut Bench, first: u64, count: u64) {
         let last = (number + BATCH).min(first + count);
         for stream in [0, 1] {
             let mut upto = bench.checkpoints[stream].term;
-            let begun = upto;
+            let start = upto;
             let mut facts: Vec<Fact> = (number..last).map(|number| prepare(number, &mut upto)).collect();
-            for (place, number) in (number..last).enumerate() {
-                facts.push(commit_prepared(number, begun + 1 + place as u64, &mut upto));
+            for (offset, number) in (number..last).enumerate() {
+                facts.push(commit_prepared(number, start + 1 + offset as u64, &mut upto));
             }
             bench.report(stream, upto, facts);
         }
@@ -190,8 +189,8 @@ fn ordered(bench: &mut Bench, first: u64, count: u64) {
     }
 }
 
-/// Transactions that stay: with a common clock they lack one Applying record, without one their Commit record.
-fn waiting(bench: &mut Bench, commit_order: CommitOrder, count: u64) {
+/// Adds transactions that stay undecided: with a common clock they lack one Applying record, otherwise their Commit record.
+fn add_waiting(bench: &mut Bench, commit_order: CommitOrder, count: u64) {
     let first = 1 << 40;
     let mut number = first;
     while number < first + count {
@@ -209,60 +208,60 @@ fn waiting(bench: &mut Bench, commit_order: CommitOrder, count: u64) {
     }
 }
 
-/// Seconds that this thread has really run: what else the machine does is not measured.
+/// CPU time of this thread, in seconds, so that other load on the machine is not measured.
 fn cpu_seconds() -> f64 {
-    let told = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
-    told.split(' ').next().and_then(|nanos| nanos.parse::<f64>().ok()).unwrap_or_default() / 1e9
+    let schedstat = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
+    schedstat.split(' ').next().and_then(|nanos| nanos.parse::<f64>().ok()).unwrap_or_default() / 1e9
 }
 
 /// Resident memory in MiB.
-fn resident() -> f64 {
+fn resident_mib() -> f64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let kib: f64 = line.and_then(|line| line.trim().trim_end_matches(" kB").trim().parse().ok()).unwrap_or_default();
     kib / 1024.0
 }
 
-fn measure(commit_order: CommitOrder, waits: u64) {
-    let before = resident();
+fn measure(commit_order: CommitOrder, waiting_count: u64) {
+    let before = resident_mib();
     let mut bench = Bench::new(commit_order);
-    waiting(&mut bench, commit_order, waits);
-    let memory = resident() - before;
+    add_waiting(&mut bench, commit_order, waiting_count);
+    let memory = resident_mib() - before;
     let count = 200_000;
     let (run, records): (fn(&mut Bench, u64, u64), u64) = match commit_order {
         CommitOrder::CommonClock => (common_clock, COMMON_CLOCK_RECORDS),
         _ => (ordered, ORDERED_RECORDS),
     };
     run(&mut bench, 0, 20_000);
-    let begun = cpu_seconds();
+    let started_at = cpu_seconds();
     for part in 1..=10 {
         run(&mut bench, part * 20_000, count / 10);
         let now = bench.time();
         bench.machine.handle_tick(now);
         bench.run();
     }
-    let each = (cpu_seconds() - begun) * 1e9 / (count * records) as f64;
-    println!("{commit_order:?}, {waits} waiting: {each:.0} ns a record; the waiting ones take {memory:.0} MiB");
-    if waits >= 1_000_000 {
-        let begun = cpu_seconds();
+    let nanos_per_record = (cpu_seconds() - started_at) * 1e9 / (count * records) as f64;
+    println!("{commit_order:?}, {waiting_count} waiting: {nanos_per_record:.0} ns a record; the waiting ones take {memory:.0} MiB");
+    if waiting_count >= 1_000_000 {
+        let started_at = cpu_seconds();
         let (position, bytes) = bench.machine.snapshot().unwrap();
-        let encoded = cpu_seconds() - begun;
+        let encoded = cpu_seconds() - started_at;
         let settings = Settings { commit_order, ..Settings::default() };
         drop(bench);
-        let begun = cpu_seconds();
+        let started_at = cpu_seconds();
         let restored = Coordinator::restore(settings, Some((position, &bytes))).unwrap();
         println!(
             "  snapshot: {:.0} MiB, encoded in {encoded:.2} s, {} transactions restored in {:.2} s",
             bytes.len() as f64 / 1048576.0,
             restored.state().transactions.len(),
-            cpu_seconds() - begun
+            cpu_seconds() - started_at
         );
     }
 }
 
-/// A backlog of transactions that all have one gid, of which one stream brings all before the other begins.
+/// Measures a backlog of transactions that share one gid, where one stream delivers all of them before the other starts.
 fn one_gid(count: u64) {
-    let (mut bench, begun) = (Bench::new(CommitOrder::Ordered), cpu_seconds());
+    let (mut bench, started_at) = (Bench::new(CommitOrder::Ordered), cpu_seconds());
     for stream in [0, 1] {
         let mut upto = 0;
         for _ in 0..count {
@@ -276,21 +275,21 @@ fn one_gid(count: u64) {
         bench.machine.handle_tick(bench.time());
         bench.take_round();
     }
-    let each = (cpu_seconds() - begun) * 1e9 / (count * ORDERED_RECORDS) as f64;
-    println!("one gid, used {count} times: {each:.0} ns a record");
+    let nanos_per_record = (cpu_seconds() - started_at) * 1e9 / (count * ORDERED_RECORDS) as f64;
+    println!("one gid, used {count} times: {nanos_per_record:.0} ns a record");
 }
 
 fn main() {
-    // Cargo passes `--bench`; another word chooses what is run, each best in a process of its own.
-    let chosen: Vec<String> = std::env::args().skip(1).filter(|word| !word.starts_with('-')).collect();
+    // Cargo passes `--bench`. Any other argument selects the cases to run, ideally one per process.
+    let chosen: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with('-')).collect();
     if chosen.is_empty() || chosen.iter().any(|chosen| chosen == "one-gid") {
         [10_000, 100_000].into_iter().for_each(one_gid);
     }
     for commit_order in [CommitOrder::CommonClock, CommitOrder::Ordered, CommitOrder::Atomic] {
-        for waits in [0, 100_000, 1_000_000] {
-            let name = format!("{commit_order:?}-{waits}");
+        for waiting_count in [0, 100_000, 1_000_000] {
+            let name = format!("{commit_order:?}-{waiting_count}");
             if chosen.is_empty() || chosen.iter().any(|chosen| name.contains(chosen.as_str())) {
-                measure(commit_order, waits);
+                measure(commit_order, waiting_count);
             }
         }
     }

@@ -1,10 +1,9 @@
-//! What the demo's source costs: microseconds a transaction to make, to write to the WALs, and to encode as protocol
-//! records. It shares two cores with everything that is shown, so it must stay far below what it measures.
+//! Measures the demo's source: microseconds per transaction to generate it, write it to the WALs and encode it as protocol records. The source shares two cores with the rest of the demo, so it must cost far less than the replication that it measures.
 
 use prost::Message;
 use std::time::{Duration, Instant};
 use untorn::demo::bank::Bank;
-use untorn::demo::universe::{Universe, WorkloadStep};
+use untorn::demo::source::{DemoSource, WorkloadStep};
 use untorn::demo::workload::Workload;
 use untorn::proto::cdc::GetCdcRecordsResponse;
 use untorn::record::OpId;
@@ -20,19 +19,19 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 }
 
 async fn measure() -> Result<(), Box<dyn std::error::Error>> {
-    let universe = Universe::new(TABLETS, ACCOUNTS, 1);
+    let universe = DemoSource::new(TABLETS, ACCOUNTS, 1);
     let mut bank = Bank::new(ACCOUNTS);
     let mut workload = Workload::new(TABLETS, ACCOUNTS, 1);
     let mut step = WorkloadStep::new(TABLETS.into());
     let mut committed = Vec::new();
     workload.opening(&mut bank, &mut step);
-    let (mut making, mut sending, mut bytes) = (Duration::ZERO, Duration::ZERO, 0);
+    let (mut generating, mut sending, mut bytes) = (Duration::ZERO, Duration::ZERO, 0);
     let mut after = vec![OpId::ZERO; TABLETS.into()];
     for number in 1..=STEPS {
-        let began = Instant::now();
+        let started_at = Instant::now();
         workload.step(64, &mut bank, &mut step, &mut committed);
         universe.append(&mut step);
-        making += began.elapsed();
+        generating += started_at.elapsed();
         if number % 100 != 0 && number != STEPS {
             continue;
         }
@@ -40,7 +39,7 @@ async fn measure() -> Result<(), Box<dyn std::error::Error>> {
         tokio::time::sleep(Duration::from_millis(31)).await;
         for (name, after) in universe.names().iter().zip(&mut after) {
             loop {
-                let began = Instant::now();
+                let started_at = Instant::now();
                 let request = ReadChanges {
                     tablet: name.clone(),
                     reader: "bench".into(),
@@ -58,13 +57,13 @@ async fn measure() -> Result<(), Box<dyn std::error::Error>> {
                 *after = page.upto;
                 let response = GetCdcRecordsResponse { records: page.records, ..GetCdcRecordsResponse::default() };
                 bytes += response.encode_to_vec().len();
-                sending += began.elapsed();
+                sending += started_at.elapsed();
             }
         }
     }
-    let each = |total: Duration| total.as_secs_f64() * 1e6 / committed.len() as f64;
+    let micros_per_txn = |total: Duration| total.as_secs_f64() * 1e6 / committed.len() as f64;
     println!("{} transactions, {} bytes each", committed.len(), bytes / committed.len());
-    println!("to make and write: {:.2} µs; to read and encode: {:.2} µs", each(making), each(sending));
+    println!("to make and write: {:.2} µs; to read and encode: {:.2} µs", micros_per_txn(generating), micros_per_txn(sending));
     println!("history: {:.1} bytes a transaction", bank.history_bytes() as f64 / committed.len() as f64);
     Ok(())
 }

@@ -1,61 +1,59 @@
-//! `bugs`: every planted bug is found by the simulator, and after how many seeds.
+//! `bugs`: checks that the simulator finds every planted bug, and reports how many seeds that takes.
 //!
-//! A bug is looked for first where it is likely to show ([`circumstances`]): seeds whose universe has the faults that the
-//! bug is about beside those that it draws. One that is not found there, and with `--plain` every one, is looked for in the
-//! seeds of `sim` as they are.
+//! Each bug is first searched for under the conditions that are likely to expose it ([`circumstances`]): seeds that have the relevant faults in addition to the randomly drawn ones. If it is not found there, or with `--plain`, the search uses the ordinary seeds of `sim`.
 
 use super::circumstances;
 use super::report::{Options, Report, on_all_cores};
 use super::sim;
-use super::universe::{self, Ask};
+use super::universe::{self, RunConfig};
 use serde_json::json;
 use std::sync::Mutex;
 use untorn::planted::{Bug, plant};
 
-/// Seeds that a bug may hide behind.
-const MOST_SEEDS: u64 = 5_000;
-/// Seeds under its own circumstances, before those of `sim`.
+/// The number of seeds within which a bug must be found.
+const MAX_SEEDS: u64 = 5_000;
+/// The number of seeds that run under the bug's own conditions, before those of `sim`.
 const LIKELY_SEEDS: u64 = 30;
 
-/// Runs it; `--n` is how many seeds a bug may take.
+/// Runs the campaign. `--n` is the maximum number of seeds per bug.
 pub fn run(options: &Options) -> Report {
-    let most = options.n.unwrap_or(MOST_SEEDS);
-    let likely = if options.plain { 0 } else { LIKELY_SEEDS.min(most) };
-    let named = |bug: &&Bug| options.only.as_ref().is_none_or(|only| format!("{bug:?}") == *only);
-    let bugs: Vec<Bug> = Bug::ALL.iter().filter(named).copied().collect();
-    let (found, faulty) = (Mutex::new(Vec::new()), Mutex::new(Vec::new()));
+    let max_seeds = options.n.unwrap_or(MAX_SEEDS);
+    let likely = if options.plain { 0 } else { LIKELY_SEEDS.min(max_seeds) };
+    let is_selected = |bug: &&Bug| options.only.as_ref().is_none_or(|only| format!("{bug:?}") == *only);
+    let bugs: Vec<Bug> = Bug::ALL.iter().filter(is_selected).copied().collect();
+    let (found, control_failures) = (Mutex::new(Vec::new()), Mutex::new(Vec::new()));
     on_all_cores(bugs.len() as u64, |number| {
         let bug = bugs[number as usize];
-        let circumstances = circumstances::of(bug);
-        let ask = |place: u64| Ask {
+        let conditions = circumstances::for_bug(bug);
+        let config = |attempt: u64| RunConfig {
             tracing: options.trace,
-            ..if place < likely {
-                circumstances.ask(options.seed + place)
+            ..if attempt < likely {
+                conditions.config(options.seed + attempt)
             } else {
-                sim::ask(options.seed + place - likely)
+                sim::config(options.seed + attempt - likely)
             }
         };
         plant(Some(bug));
-        let outcome = (0..most)
-            .map(|place| (place + 1, universe::run(ask(place))))
-            .find(|(_, outcome)| !outcome.broken.is_empty());
+        let outcome = (0..max_seeds)
+            .map(|attempt| (attempt + 1, universe::run(config(attempt))))
+            .find(|(_, outcome)| !outcome.violations.is_empty());
         plant(None);
-        // What fails without the bug, too, proves nothing.
+        // A run that also fails without the bug proves nothing.
         if let Some((seeds, _)) = &outcome {
-            let control = universe::run(ask(seeds - 1));
-            if let Some(broken) = control.broken.first() {
-                let replay = format!("tests/prove bugs --only {bug:?} --n {most} --seed {} --trace", options.seed);
-                options.say(&format!("{bug:?}: place {seeds} fails without it, too: {broken}"));
-                control.lines.iter().for_each(|line| options.say(line));
-                faulty.lock().unwrap().push((format!("without any bug, where {bug:?} is likely: {broken}"), replay));
+            let control = universe::run(config(seeds - 1));
+            if let Some(violation) = control.violations.first() {
+                let replay = format!("tests/prove bugs --only {bug:?} --n {max_seeds} --seed {} --trace", options.seed);
+                options.log(&format!("{bug:?}: place {seeds} fails without it, too: {violation}"));
+                control.lines.iter().for_each(|line| options.log(line));
+                control_failures.lock().unwrap().push((format!("without any bug, where {bug:?} is likely: {violation}"), replay));
             }
         }
         match &outcome {
             Some((seeds, outcome)) => {
-                options.say(&format!("{bug:?}: found at seed {seeds}: {}", outcome.broken[0]));
-                outcome.lines.iter().for_each(|line| options.say(line));
+                options.log(&format!("{bug:?}: found at seed {seeds}: {}", outcome.violations[0]));
+                outcome.lines.iter().for_each(|line| options.log(line));
             }
-            None => options.say(&format!("{bug:?}: NOT FOUND in {most} seeds")),
+            None => options.log(&format!("{bug:?}: NOT FOUND in {max_seeds} seeds")),
         }
         found.lock().unwrap().push((bug, outcome.map(|(seeds, _)| seeds)));
     });
@@ -64,11 +62,11 @@ pub fn run(options: &Options) -> Report {
     let failures = missed.map(|(bug, _)| {
         let plain = if options.plain { " --plain" } else { "" };
         (
-            format!("{bug:?} was not found in {most} seeds"),
-            format!("tests/prove bugs --only {bug:?} --n {most} --seed {}{plain}", options.seed),
+            format!("{bug:?} was not found in {max_seeds} seeds"),
+            format!("tests/prove bugs --only {bug:?} --n {max_seeds} --seed {}{plain}", options.seed),
         )
     });
-    let failures = failures.chain(faulty.into_inner().unwrap()).collect();
+    let failures = failures.chain(control_failures.into_inner().unwrap()).collect();
     let mut report = Report { n: found.len() as u64, failures, ..Report::default() };
     let mut seeds: Vec<u64> = found.iter().filter_map(|(_, seeds)| *seeds).collect();
     seeds.sort_unstable();

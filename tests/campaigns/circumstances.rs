@@ -1,24 +1,23 @@
-//! Under which circumstances a planted bug shows, if it shows at all: `bugs` meets them first, so that it is cheap.
+//! The conditions that are most likely to expose each planted bug. `bugs` tries them first to save time.
 
-use super::universe::Ask;
-use super::universe::faults::Kind::{self, *};
+use super::universe::RunConfig;
+use super::universe::faults::FaultKind::{self, *};
 use untorn::coordinator::CommitOrder::{self, *};
 use untorn::planted::Bug;
 
-/// Faults that are active from the start, beside those that are drawn, and how transactions are decided; `None` where
-/// that is drawn.
-pub struct Circumstances(pub &'static [Kind], pub Option<CommitOrder>);
+/// The faults that are active in addition to the randomly drawn ones, and the commit order (`None` draws it from the seed).
+pub struct Conditions(pub &'static [FaultKind], pub Option<CommitOrder>);
 
-impl Circumstances {
-    /// A seed under these circumstances; all else is left to the seed.
-    pub fn ask(&self, seed: u64) -> Ask {
-        Ask { with: self.0, commit_order: self.1, ..Ask::seed(seed) }
+impl Conditions {
+    /// Returns the configuration of a run under these conditions. Everything else is drawn from the seed.
+    pub fn config(&self, seed: u64) -> RunConfig {
+        RunConfig { extra_faults: self.0, commit_order: self.1, ..RunConfig::from_seed(seed) }
     }
 }
 
-/// Those of a bug.
-pub fn of(bug: Bug) -> Circumstances {
-    let (kinds, commit_order): (&[Kind], _) = match bug {
+/// Returns the conditions that are most likely to expose `bug`.
+pub fn for_bug(bug: Bug) -> Conditions {
+    let (kinds, commit_order): (&[FaultKind], _) = match bug {
         Bug::GateWithoutOne | Bug::SafeTimeIsLargest => (&[ReorderStreams], Some(CommonClock)),
         Bug::AbortIsCommit => (&[LostAbort], Some(CommonClock)),
         Bug::DecidedAgain | Bug::ReadIgnoresPosition | Bug::SecondTabletsWritesLost => (&[], None),
@@ -81,7 +80,7 @@ pub fn of(bug: Bug) -> Circumstances {
         | Bug::RolledBackChunksCount
         | Bug::TruncateToOneTablet
         | Bug::UnchangedIsEmpty => (&[], Some(Ordered)),
-        // This universe has no tables of one's own.
+        // This universe has no local tables.
         Bug::SecondWriterGoesOn
         | Bug::UpdateIsLost
         | Bug::ForgottenWritesUnchecked
@@ -100,5 +99,5 @@ pub fn of(bug: Bug) -> Circumstances {
         | Bug::SnapshotCollected
         | Bug::CollectedIsAbsent => (&[], None),
     };
-    Circumstances(kinds, commit_order)
+    Conditions(kinds, commit_order)
 }

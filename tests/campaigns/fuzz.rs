@@ -1,5 +1,4 @@
-//! `fuzz`: every decoder and every gRPC handler is fed by libFuzzer, which keeps the inputs that reach code that no input
-//! before them reached. The targets are a program of their own, `tests/fuzz`; two run at a time.
+//! `fuzz`: runs libFuzzer, a coverage-guided fuzzer, on every decoder and every gRPC handler. The targets are in a separate program, `tests/fuzz`. Two run at a time.
 
 use super::report::{Options, Report, on_all_cores};
 use serde_json::{Map, Value, json};
@@ -9,26 +8,26 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
 
-/// Seconds for each target, where nobody asks for a number of executions.
+/// Seconds per target, unless a number of executions is given.
 const SECONDS: u64 = 5;
-/// Bytes of an input: several records or calls.
+/// The maximum size of an input: enough for several records or calls.
 const INPUT_BYTES: u64 = 4096;
-/// Seconds that one input may take, and megabytes of memory: a bound for hangs and for growth.
+/// The time limit per input and the memory limit, which detect hangs and unbounded growth.
 const INPUT_SECONDS: u64 = 30;
-const MEGABYTES: u64 = 1024;
-/// Lines that are kept of what a target says before it ends.
+const MEMORY_LIMIT_MB: u64 = 1024;
+/// The number of trailing lines of a target's output that are retained.
 const LAST_LINES: usize = 30;
 
-/// What became of one target.
+/// The result of fuzzing one target.
 #[derive(Default)]
 struct Outcome {
     executions: u64,
     edges: u64,
-    /// How it ended, where it failed, and the input that did it.
+    /// If the target failed: the error message, and the input that caused it.
     failed: Option<(String, Option<PathBuf>)>,
 }
 
-/// Runs it; `--n` is the number of executions of each target.
+/// Runs the campaign. `--n` is the number of executions per target.
 pub fn run(options: &Options) -> Report {
     let program = std::env::current_exe().unwrap().with_file_name("fuzz");
     let listed = Command::new(&program).output().expect("tests/prove builds the targets");
@@ -38,19 +37,19 @@ pub fn run(options: &Options) -> Report {
     let found = Mutex::new((Report::default(), Map::new()));
     on_all_cores(chosen.len() as u64, |number| {
         let target = chosen[number as usize];
-        let outcome = one_target(&program, target, options);
+        let outcome = fuzz_target(&program, target, options);
         let Outcome { executions, edges, failed } = outcome;
-        options.say(&format!("{target}: {executions} executions, {edges} edges covered"));
+        options.log(&format!("{target}: {executions} executions, {edges} edges covered"));
         let mut found = found.lock().unwrap();
         let (report, covered) = &mut *found;
         report.n += executions;
         covered.insert(target.clone(), json!({ "executions": executions, "edges": edges }));
-        if let Some((what, input)) = failed {
+        if let Some((message, input)) = failed {
             let replay = match input {
                 Some(input) => format!("UNTORN_FUZZ={target} {} {}", program.display(), input.display()),
                 None => format!("tests/prove fuzz --only {target} --seed {}", options.seed),
             };
-            report.failures.push((format!("{target}: {what}"), replay));
+            report.failures.push((format!("{target}: {message}"), replay));
         }
     });
     let (mut report, covered) = found.into_inner().unwrap();
@@ -62,30 +61,30 @@ pub fn run(options: &Options) -> Report {
     report
 }
 
-fn one_target(program: &Path, target: &str, options: &Options) -> Outcome {
+fn fuzz_target(program: &Path, target: &str, options: &Options) -> Outcome {
     let corpus = tempfile::tempdir().unwrap();
-    // What fails is kept where the program is.
-    let kept = program.with_file_name(format!("fuzz-{target}-"));
-    let size = match options.n {
+    // Failing inputs are saved next to the program.
+    let artifact_prefix = program.with_file_name(format!("fuzz-{target}-"));
+    let limit = match options.n {
         Some(n) => format!("-runs={n}"),
         None => format!("-max_total_time={SECONDS}"),
     };
-    let mut running = Command::new(program)
+    let mut child = Command::new(program)
         .env("UNTORN_FUZZ", target)
         .env("UNTORN_FUZZ_SEEDS", corpus.path())
         .arg(corpus.path())
-        .args([size, format!("-seed={}", options.seed.max(1)), format!("-artifact_prefix={}", kept.display())])
+        .args([limit, format!("-seed={}", options.seed.max(1)), format!("-artifact_prefix={}", artifact_prefix.display())])
         .args([format!("-max_len={INPUT_BYTES}"), format!("-timeout={INPUT_SECONDS}")])
-        .args([format!("-rss_limit_mb={MEGABYTES}"), "-print_final_stats=1".into()])
+        .args([format!("-rss_limit_mb={MEMORY_LIMIT_MB}"), "-print_final_stats=1".into()])
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
     let mut outcome = Outcome::default();
-    let mut last = VecDeque::new();
+    let mut last_lines = VecDeque::new();
     let mut input = None;
     let mut panicked: Option<String> = None;
-    for line in BufReader::new(running.stderr.take().unwrap()).split(b'\n') {
+    for line in BufReader::new(child.stderr.take().unwrap()).split(b'\n') {
         let line = String::from_utf8_lossy(&line.unwrap()).into_owned();
         outcome.edges = number_after(&line, " cov: ").unwrap_or(outcome.edges);
         outcome.executions = number_after(&line, "stat::number_of_executed_units: ").unwrap_or(outcome.executions);
@@ -94,26 +93,26 @@ fn one_target(program: &Path, target: &str, options: &Options) -> Outcome {
         }
         match &mut panicked {
             None => panicked = line.contains("panicked at").then(|| line.clone()),
-            // What it says stands in the next line.
-            Some(what) if what.ends_with(':') => *what += &format!(" {line}"),
+            // The panic message is on the next line.
+            Some(message) if message.ends_with(':') => *message += &format!(" {line}"),
             Some(_) => {}
         }
-        last.push_back(line);
-        if last.len() > LAST_LINES {
-            last.pop_front();
+        last_lines.push_back(line);
+        if last_lines.len() > LAST_LINES {
+            last_lines.pop_front();
         }
     }
-    let ended = running.wait().unwrap();
-    if !ended.success() {
-        last.iter().for_each(|line| options.say(line));
-        outcome.failed = Some((panicked.unwrap_or_else(|| format!("it ended with {ended}")), input));
+    let status = child.wait().unwrap();
+    if !status.success() {
+        last_lines.iter().for_each(|line| options.log(line));
+        outcome.failed = Some((panicked.unwrap_or_else(|| format!("it ended with {status}")), input));
     } else if outcome.edges == 0 {
         outcome.failed = Some(("its coverage is not counted".into(), None));
     }
     outcome
 }
 
-/// The number behind a word in a line.
+/// Parses the number that follows `word` in `line`.
 fn number_after(line: &str, word: &str) -> Option<u64> {
     let (_, rest) = line.split_once(word)?;
     rest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()

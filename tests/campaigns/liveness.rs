@@ -1,14 +1,13 @@
-//! `liveness`: faults that do not end, outside a core set; then everything is healed, and the replica must come to the
-//! source's head within a bound. Faults that come and go would hide a system that only moves when it is pushed.
+//! `liveness`: injects permanent faults outside a core set, then heals everything and requires the replica to catch up with the source within a time limit. Transient faults would hide a system that makes progress only when something disturbs it.
 
 use super::report::{Options, Report};
 use super::sim;
-use super::universe::{Ask, Mode};
+use super::universe::{RunConfig, Mode};
 
 /// Seeds in CI.
 const SEEDS: u64 = 200;
 
-/// Runs it.
+/// Runs the campaign.
 pub fn run(options: &Options) -> Report {
-    sim::run_each(options, SEEDS, |seed| Ask { mode: Mode::Liveness, ..Ask::seed(seed) })
+    sim::run_each(options, SEEDS, |seed| RunConfig { mode: Mode::Liveness, ..RunConfig::from_seed(seed) })
 }

@@ -1,51 +1,51 @@
-//! `local`: clients of tables of one's own under every fault, judged by their history; then each rule's planted bug.
+//! `local`: runs clients of local tables under every fault and checks their history, then checks that each rule's planted bug is found.
 
 use super::report::{Options, Report, on_all_cores};
-use super::universe::local::{Verdict, run as live};
+use super::universe::local::{LocalOutcome, run as live};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use untorn::planted::{Bug, plant};
 
 const SEEDS: u64 = 500;
-/// Seeds that a bug may hide behind.
-const MOST_SEEDS: u64 = 1_000;
+/// The number of seeds within which a bug must be found.
+const MAX_SEEDS: u64 = 1_000;
 
-/// Runs it; with `--only`, that bug alone is looked for.
+/// Runs the campaign. With `--only`, searches for that bug and nothing else.
 pub fn run(options: &Options) -> Report {
     let (report, reached) = (Mutex::new(Report::default()), Mutex::new(BTreeMap::<_, u64>::new()));
     let seeds = if options.only.is_some() { 0 } else { options.n.unwrap_or(SEEDS) };
     on_all_cores(seeds, |number| {
         let seed = options.seed + number;
-        let Verdict { broken, reached: met, lines } = live(seed, options.trace);
-        met.into_iter().for_each(|(what, count)| *reached.lock().unwrap().entry(what).or_default() += count);
-        if let Some(first) = broken.first() {
-            lines.iter().for_each(|line| options.say(line));
+        let LocalOutcome { violations, reached: met, lines } = live(seed, options.trace);
+        met.into_iter().for_each(|(state, count)| *reached.lock().unwrap().entry(state).or_default() += count);
+        if let Some(first) = violations.first() {
+            lines.iter().for_each(|line| options.log(line));
             let replay = format!("tests/prove local --n 1 --seed {seed} --plain --trace");
             report.lock().unwrap().failures.push((format!("seed {seed}: {first}"), replay));
         }
     });
-    let is_wanted = |bug: &&Bug| !options.plain && options.only.as_ref().is_none_or(|only| format!("{bug:?}") == *only);
-    let (bugs, found): (Vec<_>, _) = (Bug::LOCAL.iter().filter(is_wanted).collect(), Mutex::new(BTreeMap::new()));
+    let is_selected = |bug: &&Bug| !options.plain && options.only.as_ref().is_none_or(|only| format!("{bug:?}") == *only);
+    let (bugs, found): (Vec<_>, _) = (Bug::LOCAL.iter().filter(is_selected).collect(), Mutex::new(BTreeMap::new()));
     on_all_cores(bugs.len() as u64, |number| {
         let bug = *bugs[number as usize];
         let fails = |seed: u64, bug| {
             plant(bug);
-            let verdict = live(options.seed + seed, false);
+            let outcome = live(options.seed + seed, false);
             plant(None);
-            verdict.broken.into_iter().next()
+            outcome.violations.into_iter().next()
         };
-        // What fails without the bug, too, proves nothing.
-        match (0..MOST_SEEDS)
+        // A run that also fails without the bug proves nothing.
+        match (0..MAX_SEEDS)
             .find_map(|seed| Some((seed, fails(seed, Some(bug))?)).filter(|_| fails(seed, None).is_none()))
         {
-            Some((seed, what)) => {
-                options.say(&format!("{bug:?}: found at seed {}: {what}", seed + 1));
+            Some((seed, violation)) => {
+                options.log(&format!("{bug:?}: found at seed {}: {violation}", seed + 1));
                 found.lock().unwrap().insert(format!("{bug:?}"), seed + 1);
             }
             None => {
                 let replay = format!("tests/prove local --only {bug:?} --seed {}", options.seed);
-                report.lock().unwrap().failures.push((format!("{bug:?} was not found in {MOST_SEEDS} seeds"), replay));
+                report.lock().unwrap().failures.push((format!("{bug:?} was not found in {MAX_SEEDS} seeds"), replay));
             }
         }
     });

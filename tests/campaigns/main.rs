@@ -1,9 +1,8 @@
-//! The deterministic campaigns, one file each: see `tests/prove` for how they are run. Campaigns over real processes stand
-//! beside them as scripts of their own in `tests/campaigns/`, which `tests/prove` finds by name.
+//! The deterministic campaigns, one per file. `tests/prove` runs them. Campaigns that use real processes are separate scripts in `tests/campaigns/`, which `tests/prove` finds by name.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a campaign that cannot set itself up has failed")]
 
-/// As the daemon has it; a quarter of a run's time would go into the system's.
+/// The same allocator as the daemon's. The system allocator would take a quarter of a run's time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -38,6 +37,6 @@ const CAMPAIGNS: &[Campaign] = &[
 ];
 
 fn main() -> ExitCode {
-    universe::note_panics();
+    universe::record_panics();
     report::main(CAMPAIGNS)
 }

@@ -1,42 +1,40 @@
-//! `published`: failures that other systems of this class were published with, each as a named test. The circumstances of
-//! each are always there (not drawn by chance), the replica must come through, and with the same mistake planted the test
-//! must fail: otherwise it would prove nothing.
+//! `published`: published failures of comparable systems, each as a named test. The faults that trigger a failure are always active (not drawn at random), and the replica must survive them. The test must also fail when the same bug is planted, or it would prove nothing.
 //!
-//! Published failures that no simulated universe can meet have tests of their own: large transactions, damaged bytes.
+//! Published failures that the simulator cannot reproduce (large transactions, corrupted bytes) have separate tests.
 
 use super::report::{Options, Report, on_all_cores};
-use super::universe::faults::Kind::{self, *};
-use super::universe::{self, Ask};
+use super::universe::faults::FaultKind::{self, *};
+use super::universe::{self, RunConfig};
 use serde_json::json;
 use std::sync::Mutex;
 use untorn::coordinator::CommitOrder::{self, *};
 use untorn::planted::{Bug, plant};
 
 /// One published failure.
-struct Published {
-    /// Where it was published, and its number there.
+struct PublishedFailure {
+    /// The project that published it, and its issue number.
     name: &'static str,
     /// What went wrong.
-    what: &'static str,
-    /// Under which circumstances.
-    kinds: &'static [Kind],
-    /// Between which kinds of universes.
+    description: &'static str,
+    /// The faults that trigger it.
+    kinds: &'static [FaultKind],
+    /// The commit order of the simulated universe.
     commit_order: CommitOrder,
-    /// The same mistake, planted.
+    /// The equivalent planted bug.
     bug: Bug,
 }
 
 const fn published(
     name: &'static str,
-    what: &'static str,
-    kinds: &'static [Kind],
+    description: &'static str,
+    kinds: &'static [FaultKind],
     commit_order: CommitOrder,
     bug: Bug,
-) -> Published {
-    Published { name, what, kinds, commit_order, bug }
+) -> PublishedFailure {
+    PublishedFailure { name, description, kinds, commit_order, bug }
 }
 
-const ALL: &[Published] = &[
+const ALL: &[PublishedFailure] = &[
     published(
         "yugabyte-26043",
         "safe time passed writes that were not committed: part of a transaction was read",
@@ -228,49 +226,49 @@ const ALL: &[Published] = &[
     ),
 ];
 
-/// Seeds that must pass, each.
+/// The number of seeds that each test must pass.
 const SEEDS: u64 = 3;
-/// Seeds within which the planted mistake must show.
-const SHOWS_WITHIN: u64 = 60;
+/// The number of seeds within which the planted bug must be found.
+const FOUND_WITHIN: u64 = 60;
 
-/// Runs it; `--n` is how many seeds each must pass.
+/// Runs the campaign. `--n` is the number of seeds that each test must pass.
 pub fn run(options: &Options) -> Report {
     let seeds = options.n.unwrap_or(SEEDS);
-    let all: Vec<&Published> =
+    let all: Vec<&PublishedFailure> =
         ALL.iter().filter(|p| options.only.as_ref().is_none_or(|only| p.name == *only)).collect();
     let found = Mutex::new((Vec::new(), Vec::new()));
     on_all_cores(all.len() as u64, |number| {
-        let Published { name, what, kinds, commit_order, bug } = all[number as usize];
-        let ask = |seed| Ask {
-            only: Some(kinds),
+        let PublishedFailure { name, description: what, kinds, commit_order, bug } = all[number as usize];
+        let config = |seed| RunConfig {
+            only_faults: Some(kinds),
             commit_order: Some(*commit_order),
             tracing: options.trace,
-            ..Ask::seed(options.seed + seed)
+            ..RunConfig::from_seed(options.seed + seed)
         };
-        let failed = (0..seeds).map(|seed| universe::run(ask(seed))).find(|outcome| !outcome.broken.is_empty());
+        let failed = (0..seeds).map(|seed| universe::run(config(seed))).find(|outcome| !outcome.violations.is_empty());
         plant(Some(*bug));
-        let shows = (0..SHOWS_WITHIN).find(|seed| !universe::run(ask(*seed)).broken.is_empty());
+        let found_at = (0..FOUND_WITHIN).find(|seed| !universe::run(config(*seed)).violations.is_empty());
         plant(None);
         let replay = format!("tests/prove published --only {name} --seed {} --trace", options.seed);
         let mut found = found.lock().unwrap();
-        let line = match (&failed, shows) {
-            (Some(outcome), _) => Err(format!("{name} ({what}): {}", outcome.broken.join(" | "))),
-            (None, None) => Err(format!("{name}: {bug:?} planted does not show within {SHOWS_WITHIN} seeds")),
+        let line = match (&failed, found_at) {
+            (Some(outcome), _) => Err(format!("{name} ({what}): {}", outcome.violations.join(" | "))),
+            (None, None) => Err(format!("{name}: {bug:?} planted does not show within {FOUND_WITHIN} seeds")),
             (None, Some(seed)) => Ok(seed + 1),
         };
         match line {
             Ok(seeds) => {
-                options.say(&format!("{name}: does not occur; planted, it shows after {seeds} seeds ({what})"));
+                options.log(&format!("{name}: does not occur; planted, it shows after {seeds} seeds ({what})"));
                 found.1.push((name.to_string(), json!(seeds)));
             }
             Err(failure) => found.0.push((failure, replay)),
         }
         if let Some(outcome) = failed {
-            outcome.lines.iter().for_each(|line| options.say(line));
+            outcome.lines.iter().for_each(|line| options.log(line));
         }
     });
-    let (failures, shown) = found.into_inner().unwrap();
+    let (failures, detections) = found.into_inner().unwrap();
     let mut report = Report { n: all.len() as u64, failures, ..Report::default() };
-    report.exercised.insert("planted_shows_after".into(), serde_json::Value::Object(shown.into_iter().collect()));
+    report.exercised.insert("planted_shows_after".into(), serde_json::Value::Object(detections.into_iter().collect()));
     report
 }

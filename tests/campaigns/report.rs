@@ -1,11 +1,11 @@
-//! How a campaign is asked for, and what it prints: one JSON object last.
+//! The command line of a campaign, and its output, which ends with one JSON object.
 
 use serde_json::{Map, Value, json};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-/// A campaign: its name, and itself.
+/// A campaign's name and entry point.
 pub type Campaign = (&'static str, fn(&Options) -> Report);
 
 /// Runs the campaign that the command line names.
@@ -28,28 +28,28 @@ pub fn main(campaigns: &[Campaign]) -> ExitCode {
 /// The command line.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Which campaign.
+    /// The campaign's name.
     pub campaign: String,
-    /// How many; the size in CI where nobody says.
+    /// The size of the campaign. Defaults to the size used in CI.
     pub n: Option<u64>,
     /// The first seed.
     pub seed: u64,
-    /// Nothing but the JSON on standard output.
+    /// Whether to print only the JSON on standard output.
     pub json: bool,
-    /// One part of the campaign only: a bug, a published failure.
+    /// Restricts the campaign to one item, such as a bug or a published failure.
     pub only: Option<String>,
-    /// Bugs are looked for in the seeds of `sim` only.
+    /// Whether to search for bugs only in the ordinary seeds of `sim`.
     pub plain: bool,
-    /// Print the end of the trace of what fails.
+    /// Whether to print the end of a failed run's trace.
     pub trace: bool,
-    begun: Instant,
+    started_at: Instant,
 }
 
 impl Options {
-    /// From the arguments.
+    /// Parses the command-line arguments.
     ///
     /// # Errors
-    /// How it is used.
+    /// Returns the usage text if they are invalid.
     pub fn parse(args: impl Iterator<Item = String>) -> Result<Self, String> {
         let usage = || {
             "usage: tests/prove CAMPAIGN [--n N] [--seed S] [--only NAME] [--plain] [--trace] [--json]; --help lists them".to_owned()
@@ -64,7 +64,7 @@ impl Options {
             only: None,
             plain: false,
             trace: false,
-            begun: Instant::now(),
+            started_at: Instant::now(),
         };
         while let Some(arg) = args.next() {
             let mut number = || args.next().and_then(|text| text.parse().ok()).ok_or_else(usage);
@@ -81,28 +81,28 @@ impl Options {
         Ok(options)
     }
 
-    /// Says how it goes, for people.
-    pub fn say(&self, line: &str) {
+    /// Prints a human-readable progress line (to standard error with `--json`).
+    pub fn log(&self, line: &str) {
         if self.json { eprintln!("{line}") } else { println!("{line}") }
     }
 }
 
-/// What a campaign found.
+/// The result of a campaign.
 #[derive(Debug, Default)]
 pub struct Report {
-    /// How many were run.
+    /// The number of runs.
     pub n: u64,
-    /// What failed, and the command that replays it.
+    /// Each failure, and the command that replays it.
     pub failures: Vec<(String, String)>,
-    /// What was exercised.
+    /// Statistics on what was exercised.
     pub exercised: Map<String, Value>,
 }
 
 impl Report {
-    /// Prints it, and answers how the process ends.
+    /// Prints the report and returns the process's exit code.
     pub fn print(self, campaign: &str, options: &Options) -> ExitCode {
-        for (what, replay) in &self.failures {
-            options.say(&format!("FAILED {what}\n  replay: {replay}"));
+        for (failure, replay) in &self.failures {
+            options.log(&format!("FAILED {failure}\n  replay: {replay}"));
         }
         let commit = option_env!("UNTORN_COMMIT").map(str::to_owned).or_else(|| std::env::var("UNTORN_COMMIT").ok());
         let mut object = json!({
@@ -111,7 +111,7 @@ impl Report {
             "seed": options.seed,
             "n": self.n,
             "failures": self.failures.len(),
-            "seconds": (options.begun.elapsed().as_secs_f64() * 10.0).round() / 10.0,
+            "seconds": (options.started_at.elapsed().as_secs_f64() * 10.0).round() / 10.0,
         });
         if let Value::Object(object) = &mut object {
             object.extend(self.exercised);
@@ -121,8 +121,8 @@ impl Report {
     }
 }
 
-/// Runs `of` for every number below `n`, on all cores, in any order.
-pub fn on_all_cores(n: u64, of: impl Fn(u64) + Sync) {
+/// Calls `job` for every number below `n`, on all cores, in any order.
+pub fn on_all_cores(n: u64, job: impl Fn(u64) + Sync) {
     let next = AtomicU64::new(0);
     let cores = std::thread::available_parallelism().map_or(2, usize::from);
     std::thread::scope(|scope| {
@@ -133,7 +133,7 @@ pub fn on_all_cores(n: u64, of: impl Fn(u64) + Sync) {
                     if number >= n {
                         return;
                     }
-                    of(number);
+                    job(number);
                 }
             });
         }

@@ -1,45 +1,43 @@
-//! `sim`: random universes, random faults, an exact oracle.
+//! `sim`: random universes with random faults, checked against an exact oracle.
 //!
-//! What a seed meets beside what it draws is told by its number: half of them the circumstances of one planted bug, each in its turn
-//! ([`circumstances`]), because a rule that is broken shows only where it is needed; a quarter copies of tables, and streams that come
-//! and go; one in eight faults that stay until everything is healed.
+//! A seed's number determines what is added to its randomly drawn faults. Half of the seeds get the conditions of one planted bug, in rotation ([`circumstances`]), because a violated rule is noticed only where the rule matters. A quarter get table copies and streams that join and leave. One in eight gets faults that last until everything is healed.
 
 use super::circumstances;
 use super::report::{Options, Report, on_all_cores};
 use super::tally::Tally;
-use super::universe::faults::TABLES;
-use super::universe::{self, Ask, Mode};
+use super::universe::faults::TABLE_FAULTS;
+use super::universe::{self, RunConfig, Mode};
 use untorn::planted::Bug;
 
 /// Seeds in CI.
 const SEEDS: u64 = 500;
 
-/// What a seed of `sim` is.
-pub fn ask(seed: u64) -> Ask {
-    let ask = match seed % 4 {
-        0 => Ask::seed(seed),
-        2 => Ask { with: &TABLES, ..Ask::seed(seed) },
-        _ => circumstances::of(Bug::ALL[(seed / 2) as usize % Bug::ALL.len()]).ask(seed),
+/// Returns the configuration that `sim` uses for a seed.
+pub fn config(seed: u64) -> RunConfig {
+    let base = match seed % 4 {
+        0 => RunConfig::from_seed(seed),
+        2 => RunConfig { extra_faults: &TABLE_FAULTS, ..RunConfig::from_seed(seed) },
+        _ => circumstances::for_bug(Bug::ALL[(seed / 2) as usize % Bug::ALL.len()]).config(seed),
     };
     let mode = if seed % 8 == 7 { Mode::Liveness } else { Mode::Safety };
-    Ask { mode, ..ask }
+    RunConfig { mode, ..base }
 }
 
-/// Runs it.
+/// Runs the campaign.
 pub fn run(options: &Options) -> Report {
-    run_each(options, SEEDS, ask)
+    run_each(options, SEEDS, config)
 }
 
-/// Every seed while tables are copied again and added, and streams come and go.
+/// Runs every seed with tables being recopied and added, and streams joining and leaving.
 pub fn run_tables(options: &Options) -> Report {
-    run_each(options, SEEDS, |seed| Ask { with: &TABLES, ..Ask::seed(seed) })
+    run_each(options, SEEDS, |seed| RunConfig { extra_faults: &TABLE_FAULTS, ..RunConfig::from_seed(seed) })
 }
 
-/// Runs as many seeds as are asked for, or so many.
-pub fn run_each(options: &Options, seeds: u64, ask: impl Fn(u64) -> Ask + Sync) -> Report {
+/// Runs `--n` seeds, or `seeds` by default.
+pub fn run_each(options: &Options, seeds: u64, config_for: impl Fn(u64) -> RunConfig + Sync) -> Report {
     let tally = Tally::default();
     on_all_cores(options.n.unwrap_or(seeds), |number| {
-        tally.add(options, &universe::run(Ask { tracing: options.trace, ..ask(options.seed + number) }));
+        tally.add(options, &universe::run(RunConfig { tracing: options.trace, ..config_for(options.seed + number) }));
     });
     tally.into_report()
 }

@@ -1,4 +1,4 @@
-//! What many simulated universes came to, together.
+//! Aggregates the outcomes of many simulated runs.
 
 use super::report::{Options, Report};
 use super::universe::Outcome;
@@ -31,39 +31,39 @@ impl Tally {
         for (kind, count) in &outcome.faults {
             *sums.faults.entry(format!("{kind:?}")).or_default() += count;
         }
-        for (what, count) in &outcome.reached {
-            *sums.reached.entry(what).or_default() += count;
+        for (state, count) in &outcome.reached {
+            *sums.reached.entry(state).or_default() += count;
         }
         let plan = &outcome.plan;
-        let place = if plan.embedded { "embedded" } else { "apart" };
-        *sums.kinds.entry(format!("{:?} {place}", plan.commit_order)).or_default() += 1;
+        let placement = if plan.embedded { "embedded" } else { "apart" };
+        *sums.kinds.entry(format!("{:?} {placement}", plan.commit_order)).or_default() += 1;
         sums.transactions += outcome.transactions;
         sums.reads += outcome.reads;
-        if outcome.counts() {
+        if outcome.is_significant() {
             sums.counted += 1;
             sums.hours += outcome.seconds / 3600.0;
         }
-        if let Some(first) = outcome.broken.first() {
+        if let Some(first) = outcome.violations.first() {
             let (seed, campaign) = (outcome.seed, &options.campaign);
             let topology = format!(
-                "{:?}, {} source and {} replica tablets {place}",
+                "{:?}, {} source and {} replica tablets {placement}",
                 plan.commit_order, plan.source_tablets, plan.replica_tablets
             );
             let replay = format!("tests/prove {campaign} --n 1 --seed {seed} --trace");
-            options.say(&format!("seed {seed} FAILED ({topology}): {first}"));
-            sums.failures.insert(seed, (format!("seed {seed} ({topology}): {}", outcome.broken.join(" | ")), replay));
+            options.log(&format!("seed {seed} FAILED ({topology}): {first}"));
+            sums.failures.insert(seed, (format!("seed {seed} ({topology}): {}", outcome.violations.join(" | ")), replay));
             if options.trace {
-                outcome.lines.iter().for_each(|line| options.say(line));
+                outcome.lines.iter().for_each(|line| options.log(line));
             }
         } else if sums.n.is_multiple_of(100) {
-            options.say(&format!(
+            options.log(&format!(
                 "{} seeds, {} transactions, {:.1} simulated hours",
                 sums.n, sums.transactions, sums.hours
             ));
         }
     }
 
-    /// The report.
+    /// Converts the sums into a report.
     pub fn into_report(self) -> Report {
         let Sums { n, failures, faults, reached, kinds, transactions, reads, counted, hours } =
             self.0.into_inner().unwrap();

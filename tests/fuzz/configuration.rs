@@ -1,4 +1,4 @@
-//! What people write: configuration files, URLs, patterns, positions and times.
+//! Fuzzes user input: configuration files, URLs, patterns, positions and times.
 
 use untorn::admin::scan::ScanAt;
 use untorn::config::{Configuration, Vars, value};
@@ -6,7 +6,7 @@ use untorn::postgres::Target;
 use untorn::record::{HybridTime, OpId};
 use untorn::source::postgres::{GidPattern, Pattern, Rename};
 
-/// A configuration file, and one variable of the environment in its last line. Every fault names its key.
+/// Parses a configuration file whose last line is an environment variable. Every error must have a message.
 pub fn file(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     let (text, last) = text.rsplit_once('\n').unwrap_or((text, ""));
@@ -14,11 +14,11 @@ pub fn file(data: &[u8]) {
         last.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned())).into_iter().collect();
     match Configuration::parse(text, &vars) {
         Ok(configuration) => drop(configuration),
-        Err(faults) => assert!(!faults.to_string().is_empty()),
+        Err(errors) => assert!(!errors.to_string().is_empty()),
     }
 }
 
-/// The sample, and what it shows in comments.
+/// Seed inputs: the sample configuration, and the variants in its comments.
 pub fn files() -> Vec<Vec<u8>> {
     let sample = include_str!("../../docs/untorn.sample.toml");
     let cdc = "[source]\nkind = \"cdc\"\n[[source.tablets]]\nname = \"a\"\nurl = \"http://127.0.0.1:7200\"\n[replica]\nkind = \"grpc\"\n[[replica.tablets]]\nname = \"r\"\nurl = \"http://127.0.0.1:7300\"\n\n";
@@ -27,7 +27,7 @@ pub fn files() -> Vec<Vec<u8>> {
     [sample, cdc, tablet].map(|text| text.as_bytes().to_vec()).into()
 }
 
-/// One text, read in every way. What is read and written again is read as the same.
+/// Runs every parser on one text. Positions and times must round-trip.
 pub fn address(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     if let Ok(target) = Target::parse("shard-a", text, None) {
@@ -49,7 +49,7 @@ pub fn address(data: &[u8]) {
     let _ = text.parse::<ScanAt>();
 }
 
-/// One of each.
+/// Seed inputs: one for each parser.
 pub fn addresses() -> Vec<Vec<u8>> {
     let texts = [
         "postgres://replicator:secret@10.0.0.1:5432,10.0.0.2/app?sslmode=verify-full&sslrootcert=/ca.crt",

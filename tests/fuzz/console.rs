@@ -1,17 +1,17 @@
-//! What the console's clients send: whole connections, statements, values.
+//! Fuzzes the input from console clients: entire connections, statements and values.
 
 use crate::services::{applier, run};
 use std::sync::Arc;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use untorn::access::Peer;
-use untorn::admin::inspected::Inspected;
+use untorn::admin::inspected::InspectedApplier;
 use untorn::config::ConsoleConfig;
 use untorn::console::http::request::Request;
 use untorn::console::statement::{CopyFormat, Quoting};
 use untorn::console::values::copy_in::CopyReader;
 use untorn::console::values::types::Type;
 use untorn::console::values::{Zone, binary};
-use untorn::console::{Console, Door, statement, wire};
+use untorn::console::{Console, Authenticator, statement, wire};
 
 const STATEMENTS: [&str; 8] = [
     "BEGIN ISOLATION LEVEL REPEATABLE READ, READ WRITE; SAVEPOINT a; RETRY; ROLLBACK TO a; RELEASE a; COMMIT",
@@ -39,19 +39,19 @@ const VALUES: [(Type, &str); 12] = [
     (Type::NUMERIC_ARRAY, "{1.5,NaN}"),
 ];
 
-/// All that a client sends. The connection ends, and what it was told is whole messages.
+/// Sends the input as a client's entire byte stream. The connection must end, and the response must consist of complete messages.
 pub fn connection(data: &[u8]) {
     run(async {
         let (applier, _workers) = applier(data).await;
-        let inspected = Arc::new(Inspected::new(applier.inspector(), false));
-        let console = Console::new(&ConsoleConfig::default(), Door::default(), inspected).unwrap();
+        let inspected = Arc::new(InspectedApplier::new(applier.inspector(), false));
+        let console = Console::new(&ConsoleConfig::default(), Authenticator::default(), inspected).unwrap();
         let (mut client, server) = tokio::io::duplex(data.len() + 4096);
         client.write_all(data).await.unwrap();
         client.shutdown().await.unwrap();
-        let mut told = Vec::new();
-        let served = wire::serve_stream(&console, server, Peer::anyone(([127, 0, 0, 1], 1).into()));
-        tokio::join!(served, client.read_to_end(&mut told)).1.unwrap();
-        let mut rest = &told[..];
+        let mut response = Vec::new();
+        let served = wire::serve_stream(&console, server, Peer::anonymous_admin(([127, 0, 0, 1], 1).into()));
+        tokio::join!(served, client.read_to_end(&mut response)).1.unwrap();
+        let mut rest = &response[..];
         while let Some(([_, length @ ..], _)) = rest.split_first_chunk::<5>() {
             rest = &rest[1 + u32::from_be_bytes(*length) as usize..];
         }
@@ -59,7 +59,7 @@ pub fn connection(data: &[u8]) {
     });
 }
 
-/// Each string in the simple protocol, and one statement in the extended one.
+/// Seed inputs: each statement in the simple protocol, and one statement in the extended protocol.
 pub fn connections() -> Vec<Vec<u8>> {
     let framed = |kind: &[u8], body: &[u8]| [kind, &(body.len() as u32 + 4).to_be_bytes(), body].concat();
     let startup = framed(b"", b"\0\x03\0\0user\0ada\0options\0-c a.b=c\0\0");
@@ -75,9 +75,9 @@ pub fn connections() -> Vec<Vec<u8>> {
     simple.into_iter().chain([extended.concat()]).map(|messages| [startup.clone(), messages].concat()).collect()
 }
 
-/// One text, read in every way. An error's position lies in it.
+/// Runs every parser on one text. An error's position must be within the text.
 pub fn text(data: &[u8]) {
-    let _ = Request::read(data);
+    let _ = Request::parse(data);
     let Ok(text) = std::str::from_utf8(data) else { return };
     if let Some(position) = statement::parse(text).err().and_then(|error| error.position) {
         assert!((1..=text.chars().count() + 1).contains(&position));
@@ -89,38 +89,38 @@ pub fn texts() -> Vec<Vec<u8>> {
     STATEMENTS.into_iter().chain(["<+02>-02", "Europe/Berlin"]).map(Into::into).collect()
 }
 
-/// A type, and a value in either form. A text that was made of bytes comes back from its own.
+/// Converts a value of some type between its text and binary forms. Text that was decoded from binary must round-trip.
 pub fn value(data: &[u8]) {
     let Some((number, bytes)) = data.split_first() else { return };
-    let (of, _) = &VALUES[usize::from(*number) % VALUES.len()];
-    let _ = binary::from_text(of, &String::from_utf8_lossy(bytes));
-    if let Ok(text) = binary::to_text(of, bytes)
-        && let Ok(again) = binary::from_text(of, &text)
+    let (ty, _) = &VALUES[usize::from(*number) % VALUES.len()];
+    let _ = binary::from_text(ty, &String::from_utf8_lossy(bytes));
+    if let Ok(text) = binary::to_text(ty, bytes)
+        && let Ok(again) = binary::from_text(ty, &text)
     {
-        assert_eq!(binary::to_text(of, &again), Ok(text));
+        assert_eq!(binary::to_text(ty, &again), Ok(text));
     }
 }
 
 pub fn values() -> Vec<Vec<u8>> {
-    let forms = VALUES.iter().zip(0..).flat_map(|((of, text), number)| {
-        [text.as_bytes().to_vec(), binary::from_text(of, text).unwrap()].map(|form| [vec![number], form].concat())
+    let forms = VALUES.iter().zip(0..).flat_map(|((ty, text), number)| {
+        [text.as_bytes().to_vec(), binary::from_text(ty, text).unwrap()].map(|form| [vec![number], form].concat())
     });
     forms.collect()
 }
 
-/// A format, and what `COPY FROM` is sent. How it is cut into pieces changes no row.
-pub fn copied(data: &[u8]) {
+/// Parses `COPY FROM` data in some format. How the data is fragmented must not affect the rows.
+pub fn copy_from(data: &[u8]) {
     let Some((number, sent)) = data.split_first() else { return };
     let lines = |is_csv: bool| CopyFormat::Lines {
-        csv: is_csv.then_some(Quoting { escape: b'\\', ..Quoting::USUAL }),
+        csv: is_csv.then_some(Quoting { escape: b'\\', ..Quoting::DEFAULT }),
         has_header: is_csv,
         delimiter: b',',
         null: String::new(),
     };
     let format = &[lines(false), lines(true), CopyFormat::Binary][usize::from(*number) % 3];
-    let read = |piece: usize| {
+    let read = |fragment_len: usize| {
         let (mut reader, mut rows) = (CopyReader::new(format, 2), Vec::new());
-        for data in sent.chunks(piece).map(Some).chain([None]) {
+        for data in sent.chunks(fragment_len).map(Some).chain([None]) {
             reader.feed(data);
             while let Some(row) = reader.row().ok()? {
                 rows.push(row);

@@ -1,4 +1,4 @@
-//! What untorn keeps: any bytes are read or refused, and what was read is written and read again as it was.
+//! Fuzzes untorn's storage formats: any input is decoded or rejected, and whatever is decoded must round-trip.
 
 use bytes::Bytes;
 use untorn::coordinator::{
@@ -10,14 +10,13 @@ use untorn::record::{
     SourceTransactionId, TableId, TransactionId, Write, WriteOp,
 };
 use untorn::tablet::format::{
-    self, AppliedThrough, Binding, Chunk, Copying, Mark, ProvisionalRecord, Raw, StoredOp, StoredRun, StoredSwitch,
-    StoredVersion, StoredWal, StoredWrite, Unfilled,
+    self, AppliedThrough, Binding, Chunk, ActiveCopy, Watermark, ProvisionalRecord, Raw, StoredOp, StoredRun, StoredSwitch,
+    StoredVersion, StoredWal, StoredWrite, PendingFill,
 };
 use untorn::tablet::keys::{VersionKey, version};
 
-/// An input as the codec's envelope: the first byte is the version, and the checksum is right, or nothing behind it would be
-/// reached.
-pub fn enveloped(data: &[u8]) -> Vec<u8> {
+/// Wraps an input in the codec's envelope, with its first byte as the version. The checksum is correct, or the fuzzer would never get past it.
+pub fn wrap(data: &[u8]) -> Vec<u8> {
     let (version, payload) = data.split_at(data.len().min(1));
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(version);
@@ -25,25 +24,25 @@ pub fn enveloped(data: &[u8]) -> Vec<u8> {
     [version, &hasher.finalize().to_le_bytes(), payload].concat()
 }
 
-/// The input that [`enveloped`] makes these bytes of.
-pub fn opened(bytes: &[u8]) -> Vec<u8> {
+/// The inverse of [`wrap`]: removes the checksum.
+pub fn strip_checksum(bytes: &[u8]) -> Vec<u8> {
     [&bytes[..1], &bytes[5..]].concat()
 }
 
-/// An entry of the transaction log.
+/// Decodes an entry of the transaction log.
 pub fn log_entry(data: &[u8]) {
     let _ = Entry::decode(data);
-    let Ok(entry) = Entry::decode(&enveloped(data)) else { return };
+    let Ok(entry) = Entry::decode(&wrap(data)) else { return };
     let bytes = entry.encode().unwrap();
     assert_eq!(Entry::decode(&bytes).unwrap(), entry);
 }
 
-/// What streams report, a kind of life of a transaction each.
-pub fn reported() -> Vec<Vec<Fact>> {
+/// Returns the facts that a stream reports, for three different transaction lifecycles.
+pub fn sample_facts() -> Vec<Vec<Fact>> {
     let Report { facts, .. } = report();
     let without = |left_out: usize| {
-        let kept = facts.iter().enumerate().filter(|(place, _)| *place != left_out);
-        kept.map(|(_, fact)| fact.clone()).collect()
+        let remaining = facts.iter().enumerate().filter(|(index, _)| *index != left_out);
+        remaining.map(|(_, fact)| fact.clone()).collect()
     };
     vec![facts.clone(), without(2), without(1)]
 }
@@ -79,7 +78,7 @@ fn map() -> TabletMap {
     TabletMap { version: 1, tablets: vec![tablet(0, None), tablet(1, Some(b"m".to_vec()))] }
 }
 
-/// Valid entries, of both versions.
+/// Seed inputs: valid entries in both format versions.
 pub fn log_entries() -> Vec<Vec<u8>> {
     let items = vec![
         vec![Item::Created { release: CommitOrder::Ordered }, Item::Map(map())],
@@ -91,7 +90,7 @@ pub fn log_entries() -> Vec<Vec<u8>> {
         }],
     ];
     let entry = |items| Entry { epoch: Epoch(1), position: LogPosition(1), time: HybridTime::from_micros(1), items };
-    let current = items.into_iter().map(|items| opened(&entry(items).encode().unwrap()));
+    let current = items.into_iter().map(|items| strip_checksum(&entry(items).encode().unwrap()));
     let first = |mut bytes: Vec<u8>| {
         bytes[0] = 1;
         bytes
@@ -99,10 +98,10 @@ pub fn log_entries() -> Vec<Vec<u8>> {
     current.flat_map(|bytes| [bytes.clone(), first(bytes)]).collect()
 }
 
-/// A snapshot of the transaction log.
+/// Restores a snapshot of the transaction log.
 pub fn log_snapshot(data: &[u8]) {
     let payload = data.get(1..).unwrap_or_default();
-    // Where it says that it was taken: whoever restores it knows that from the log.
+    // Take the position from the snapshot itself. In the product, the caller gets it from the log.
     let Ok((.., position)) = postcard::from_bytes::<(CommitOrder, Epoch, u64, LogPosition)>(payload) else { return };
     let restored = |bytes: &[u8]| {
         let mut coordinator = Coordinator::restore(Settings::default(), Some((position, bytes))).ok()?;
@@ -110,12 +109,12 @@ pub fn log_snapshot(data: &[u8]) {
         assert_eq!(at, position);
         Some(bytes)
     };
-    let Some(bytes) = restored(&enveloped(data)) else { return };
+    let Some(bytes) = restored(&wrap(data)) else { return };
     let again = restored(&bytes).expect("what was written is read");
     assert_eq!(bytes, again);
 }
 
-/// Snapshots along a small log.
+/// Seed inputs: snapshots at several points of a small log.
 pub fn log_snapshots() -> Vec<Vec<u8>> {
     let now = HybridTime::from_micros(5_000);
     let mut coordinator = Coordinator::restore(Settings::default(), None).unwrap();
@@ -129,10 +128,10 @@ pub fn log_snapshots() -> Vec<Vec<u8>> {
     }
     coordinator.handle_report(now, report()).unwrap();
     all.push(coordinator.snapshot().unwrap().1);
-    all.iter().map(|bytes| opened(bytes)).collect()
+    all.iter().map(|bytes| strip_checksum(bytes)).collect()
 }
 
-/// Reads a value of a tablet's storage and writes it; what was written must be written so again.
+/// Decodes a value of a tablet's storage and encodes it. The result must survive another round trip unchanged.
 macro_rules! settles {
     ($bytes:expr, $value:ty) => {{
         let written = |bytes: &[u8]| {
@@ -145,20 +144,20 @@ macro_rules! settles {
     }};
 }
 
-/// Every value of a tablet's storage; the first byte says which kind.
+/// Decodes a value of a tablet's storage. The first byte selects the kind.
 pub fn tablet_store(data: &[u8]) {
     let Some((kind, data)) = data.split_first() else { return };
-    let bytes = enveloped(data);
+    let bytes = wrap(data);
     match kind % 13 {
         0 => settles!(&bytes, Binding),
-        1 => settles!(&bytes, Mark),
+        1 => settles!(&bytes, Watermark),
         2 => settles!(&bytes, AppliedThrough),
         3 => settles!(&bytes, ProvisionalRecord<'_>),
         4 => settles!(&bytes, Chunk<'_>),
         5 => settles!(&bytes, StoredVersion<'_>),
         6 => settles!(&bytes, StoredSwitch),
-        7 => settles!(&bytes, Copying),
-        8 => settles!(&bytes, Unfilled<'_>),
+        7 => settles!(&bytes, ActiveCopy),
+        8 => settles!(&bytes, PendingFill<'_>),
         9 => settles!(&bytes, StoredWal<'_>),
         10 => settles!(&bytes, Write),
         12 => settles!(&bytes, StoredRun<'_>),
@@ -170,7 +169,7 @@ pub fn tablet_store(data: &[u8]) {
     }
 }
 
-/// A value of each kind.
+/// Seed inputs: a value of each kind.
 pub fn tablet_values() -> Vec<Vec<u8>> {
     let row = Row { schema_version: 1, cells: vec![Cell::Null, Cell::Text(Bytes::from_static(b"x")), Cell::Unchanged] };
     let bytes = format::encode_row(&row).unwrap();
@@ -180,49 +179,49 @@ pub fn tablet_values() -> Vec<Vec<u8>> {
     let filled = StoredOp::Fill { row: raw, from: Some(Raw(b"o\0\x01")) };
     let writes = vec![write(StoredOp::Put(raw)), write(filled), write(StoredOp::Delete), write(StoredOp::Truncate)];
     let put = WriteOp::Put { row, fill_from: Some(Key::default()), is_insert: false };
-    let whole = Write { at: OpId::new(1, 1), table: TableId(1), key: Key::default(), op: put };
+    let full_write = Write { at: OpId::new(1, 1), table: TableId(1), key: Key::default(), op: put };
     let values = [
         format::encode(&Binding { log_id: "log".into(), tablet: ReplicaTabletId(1), owner: Epoch(2) }),
-        format::encode(&Mark { stored: OpId::new(1, 2), puller: Epoch(3) }),
+        format::encode(&Watermark { stored: OpId::new(1, 2), puller: Epoch(3) }),
         format::encode(&AppliedThrough { position: LogPosition(4), safe_time: time }),
         format::encode(&ProvisionalRecord::Writes(writes.clone())),
         format::encode(&Chunk { sub_xid: 9, writes }),
-        format::encode(&StoredVersion { position: LogPosition(7), row: Some(raw), number: 9 }),
+        format::encode(&StoredVersion { position: LogPosition(7), row: Some(raw), xid: 9 }),
         format::encode(&StoredSwitch { time, base: Some(time) }),
-        format::encode(&Copying { base: time, complete: true, numbered: true }),
-        format::encode(&Unfilled { position: LogPosition(7), row: raw, from: Some(Raw(b"o")), number: 9 }),
-        format::encode(&StoredWal { before: 300, record: raw }),
-        format::encode(&whole),
+        format::encode(&ActiveCopy { base: time, complete: true, tracks_xids: true }),
+        format::encode(&PendingFill { position: LogPosition(7), row: raw, from: Some(Raw(b"o")), xid: 9 }),
+        format::encode(&StoredWal { offset: 300, record: raw }),
+        format::encode(&full_write),
     ];
-    let kinds = values.into_iter().zip(0u8..).map(|(value, kind)| [vec![kind], opened(&value.unwrap())].concat());
+    let kinds = values.into_iter().zip(0u8..).map(|(value, kind)| [vec![kind], strip_checksum(&value.unwrap())].concat());
     let adopted = format::encode(&ProvisionalRecord::Adopted { connection: 5, xid: 6, chunks: vec![1, 2] });
     let run = format::encode(&StoredRun { branches: vec![(OpId::new(1, 2), 1)], records: Raw(b"r") });
     let more = [
-        vec![vec![3], opened(&adopted.unwrap())],
+        vec![vec![3], strip_checksum(&adopted.unwrap())],
         vec![vec![11], bytes.clone()],
-        vec![vec![12], opened(&run.unwrap())],
+        vec![vec![12], strip_checksum(&run.unwrap())],
     ];
     kinds.chain(more.map(|parts| parts.concat())).collect()
 }
 
-/// Keys: a row's, and those of a tablet's storage.
+/// Parses row keys and the keys of a tablet's storage.
 pub fn keys(data: &[u8]) {
     let key = Key(Bytes::copy_from_slice(data));
     if let Some(columns) = key.columns() {
-        // A key that was made for a row without one says so in front, and its columns do not.
+        // The synthetic key of a keyless row has a prefix that is not part of its columns.
         let plain = Key::from_columns(columns.iter().map(Vec::as_slice));
         assert!(data.ends_with(&plain.0));
         assert_eq!(plain.columns(), Some(columns));
     }
     let columns: Vec<&[u8]> = data.split(|byte| *byte == b',').collect();
-    let made = Key::from_columns(columns.iter().copied());
-    assert_eq!(made.columns().unwrap(), columns);
+    let built = Key::from_columns(columns.iter().copied());
+    assert_eq!(built.columns().unwrap(), columns);
     if let Some(VersionKey { table, row, time, stream }) = VersionKey::parse(data) {
         assert_eq!(version(table, row, time, stream), data);
     }
 }
 
-/// Keys of each kind.
+/// Seed inputs: a key of each kind.
 pub fn all_keys() -> Vec<Vec<u8>> {
     let row = Key::from_columns([&b"1"[..], b"a\0b"]).0;
     let stored = version(TableId(1), &row, HybridTime::from_micros(9), SourceTabletId(2));

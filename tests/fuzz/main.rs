@@ -1,8 +1,6 @@
-//! What `tests/prove fuzz` feeds with bytes: one program with every target, chosen by a variable of the environment. Without
-//! one it prints their names. libFuzzer drives it; it makes its first inputs itself, from valid messages.
+//! The fuzz targets of `tests/prove fuzz`, in one program that libFuzzer drives. An environment variable selects the target; without it, the program prints the targets' names. The program generates its own seed corpus from valid messages.
 //!
-//! The crate is compiled with its coverage counted by LLVM's SanitizerCoverage, which the stable compiler has
-//! (`tests/fuzz/counted`); a sanitizer of addresses it has not, and a crate without `unsafe` needs none.
+//! The crate is instrumented with LLVM's SanitizerCoverage, which the stable compiler supports (`tests/fuzz/counted`). Stable has no address sanitizer, but a crate without `unsafe` needs none.
 
 #![no_main]
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a property that does not hold is a finding")]
@@ -20,11 +18,11 @@ use std::sync::OnceLock;
 
 /// A decoder, or a service's handlers.
 struct Target {
-    /// Its name on the command line.
+    /// The name that selects it.
     name: &'static str,
-    /// Takes any bytes, and panics where a property does not hold.
+    /// Accepts arbitrary bytes, and panics if a property is violated.
     run: fn(&[u8]),
-    /// Valid inputs to begin with.
+    /// Returns valid inputs for the seed corpus.
     seeds: fn() -> Vec<Vec<u8>>,
 }
 
@@ -35,7 +33,7 @@ const TARGETS: &[Target] = &[
     Target { name: "keys", run: formats::keys, seeds: formats::all_keys },
     Target { name: "pgoutput", run: pgoutput::stream, seeds: pgoutput::streams },
     Target { name: "rows", run: records::rows, seeds: records::all_rows },
-    Target { name: "cdc_answers", run: records::answers, seeds: records::all_answers },
+    Target { name: "cdc_answers", run: records::responses, seeds: records::all_responses },
     Target { name: "cdc_service", run: services::cdc, seeds: services::cdc_calls },
     Target { name: "tablet_service", run: services::tablet, seeds: services::tablet_calls },
     Target { name: "transaction_service", run: services::transaction, seeds: services::transaction_calls },
@@ -44,7 +42,7 @@ const TARGETS: &[Target] = &[
     Target { name: "addresses", run: configuration::address, seeds: configuration::addresses },
     Target { name: "console_connection", run: console::connection, seeds: console::connections },
     Target { name: "console_text", run: console::text, seeds: console::texts },
-    Target { name: "console_copy", run: console::copied, seeds: console::copies },
+    Target { name: "console_copy", run: console::copy_from, seeds: console::copies },
     Target { name: "console_value", run: console::value, seeds: console::values },
 ];
 
@@ -52,17 +50,17 @@ static CHOSEN: OnceLock<&Target> = OnceLock::new();
 
 libfuzzer_sys::fuzz_target!(init: choose(), |data: &[u8]| (CHOSEN.get().unwrap().run)(data));
 
-/// The target that `UNTORN_FUZZ` names; its first inputs are written to the folder `UNTORN_FUZZ_SEEDS`.
+/// Selects the target that `UNTORN_FUZZ` names, and writes its seed corpus to the directory `UNTORN_FUZZ_SEEDS`.
 fn choose() {
     let name = std::env::var("UNTORN_FUZZ").unwrap_or_default();
     let Some(target) = TARGETS.iter().find(|target| target.name == name) else {
         TARGETS.iter().for_each(|target| println!("{}", target.name));
         exit(i32::from(!name.is_empty()));
     };
-    if let Some(folder) = std::env::var_os("UNTORN_FUZZ_SEEDS") {
+    if let Some(dir) = std::env::var_os("UNTORN_FUZZ_SEEDS") {
         for (number, seed) in (target.seeds)().into_iter().enumerate() {
             (target.run)(&seed);
-            std::fs::write(Path::new(&folder).join(format!("seed-{number}")), seed).unwrap();
+            std::fs::write(Path::new(&dir).join(format!("seed-{number}")), seed).unwrap();
         }
     }
     let _ = CHOSEN.set(target);

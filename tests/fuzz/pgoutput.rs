@@ -1,5 +1,4 @@
-//! A PostgreSQL server's stream: any frames, through the decoder and the assembler. What comes out keeps the order that the
-//! rest of untorn relies on, and holds no more than what went in.
+//! Fuzzes a PostgreSQL server's stream: arbitrary frames go through the decoder and the assembler. The output must have the order that the rest of untorn relies on, and its size must be bounded by the input's.
 
 use super::services::parts;
 use bytes::Bytes;
@@ -9,13 +8,13 @@ use untorn::record::{Column, OpId, SourceTabletId, TableId, TableSchema};
 use untorn::source::postgres::GidPattern;
 use untorn::source::postgres::decoding::assemble::{Change, TransactionAssembler};
 use untorn::source::postgres::decoding::frame::{Decoder, Frame, header};
-use untorn::source::postgres::decoding::tuple::{ReplicaIdentity, Shape};
+use untorn::source::postgres::decoding::tuple::{ReplicaIdentity, TableLayout};
 use untorn::source::{Resume, StreamEvent};
 
 /// The position that the stream resumes after.
 const AFTER: u64 = 100;
 
-/// A stream's frames.
+/// Decodes and assembles a stream's frames.
 pub fn stream(data: &[u8]) {
     let resume = Resume { stream: SourceTabletId(3), after: OpId::end_of_term(AFTER), ..Resume::default() };
     let mut decoder = Decoder::new();
@@ -24,7 +23,7 @@ pub fn stream(data: &[u8]) {
     let mut writes = 0;
     for frame in parts(data) {
         let _ = header(frame);
-        // A stream that sends what it must not stops there.
+        // A stream stops at its first invalid message.
         match decoder.decode(Bytes::copy_from_slice(frame)) {
             Ok(Frame::Keepalive { end, sent_at }) => assembler.keepalive(end, sent_at),
             Ok(Frame::Message { sent_at, wal_at, sub_xid, message }) => {
@@ -44,7 +43,7 @@ pub fn stream(data: &[u8]) {
     assert!(writes <= data.len() / 4, "{writes} writes out of {} bytes", data.len());
 }
 
-/// Positions rise; answers how many writes there are.
+/// Checks that positions do not go back, and returns the number of writes.
 fn check(event: StreamEvent, upto: &mut OpId) -> usize {
     let batch = match event {
         StreamEvent::Chunk(chunk) => return chunk.writes.len(),
@@ -61,15 +60,15 @@ fn check(event: StreamEvent, upto: &mut OpId) -> usize {
     batch.records.len()
 }
 
-/// A relation's shape, as it is without asking the server for its key.
-fn shape(message: Message) -> Shape {
+/// Builds a relation's definition from its message alone, without querying the server for its key.
+fn shape(message: Message) -> TableLayout {
     let Message::Relation { relation_id, relation_name, replica_identity, columns, .. } = message else {
         unreachable!("only relations have shapes")
     };
-    let column = |of: &pg_walstream::protocol::ColumnInfo| Column {
-        name: of.name.to_string(),
-        type_name: of.type_id.to_string(),
-        key: of.is_key(),
+    let column = |info: &pg_walstream::protocol::ColumnInfo| Column {
+        name: info.name.to_string(),
+        type_name: info.type_id.to_string(),
+        key: info.is_key(),
     };
     let columns = columns.iter().map(column).collect();
     let identity = match replica_identity {
@@ -78,7 +77,7 @@ fn shape(message: Message) -> Shape {
         _ => ReplicaIdentity::Key,
     };
     let schema = TableSchema { table: TableId(relation_id), name: relation_name.to_string(), version: 1, columns };
-    Shape { schema, identity, unreadable: None }
+    TableLayout { schema, identity, unreadable: None }
 }
 
 /// A data frame.
@@ -99,7 +98,7 @@ fn tuple(cells: &[(u8, &[u8])]) -> Vec<u8> {
     [&[0, cells.len() as u8][..], &cells.iter().flat_map(cell).collect::<Vec<u8>>()].concat()
 }
 
-/// Streams that a server might send.
+/// Seed inputs: streams that a server might send.
 pub fn streams() -> Vec<Vec<u8>> {
     let number = |number: u64| number.to_be_bytes();
     let xid = |xid: u32| xid.to_be_bytes();

@@ -1,4 +1,4 @@
-//! Records of a CDC service, taken as a client takes them, and rows, printed as `scan` prints them.
+//! Fuzzes the client's decoding of a CDC service's records, and the row output of `scan`.
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -7,32 +7,32 @@ use prost::Message;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use untorn::admin::scan::{JsonRows, ScanRow, csv_row};
-use untorn::coordinator::Spoken;
+use untorn::coordinator::RelationInfo;
 use untorn::proto::cdc as pb;
 use untorn::record::{Column, HybridTime, OpId, TableId, TableSchema};
 use untorn::source::cdc::ServiceNames;
 use untorn::source::cdc::decode::CdcDecoder;
-use untorn::source::cdc::fault::ServiceFaults;
+use untorn::source::cdc::error::ServiceErrors;
 use untorn::source::{Catalog, SourceError};
 
-struct Numbering;
+struct StubCatalog;
 
 #[async_trait]
-impl Catalog for Numbering {
-    async fn table(&self, name: &str, columns: Vec<Column>, _: Option<Spoken>) -> Result<TableSchema, SourceError> {
+impl Catalog for StubCatalog {
+    async fn table(&self, name: &str, columns: Vec<Column>, _: Option<RelationInfo>) -> Result<TableSchema, SourceError> {
         Ok(TableSchema { table: TableId(name.len() as u32), name: name.to_owned(), version: 1, columns })
     }
 }
 
-/// Two answers, one after the other.
-pub fn answers(data: &[u8]) {
+/// Decodes two consecutive responses.
+pub fn responses(data: &[u8]) {
     let names = ServiceNames::from([("t1".to_owned(), "a".to_owned()), ("t2".to_owned(), "b".to_owned())]);
-    let mut decoder = CdcDecoder::new(names, Default::default(), Arc::new(Numbering));
-    let faults = ServiceFaults { name: "a".into(), url: "http://127.0.0.1:1".into(), tablet: "t1".into() };
+    let mut decoder = CdcDecoder::new(names, Default::default(), Arc::new(StubCatalog));
+    let errors = ServiceErrors { name: "a".into(), url: "http://127.0.0.1:1".into(), tablet: "t1".into() };
     let mut after = OpId::new(1, 5);
     for part in super::services::parts(data).take(2) {
         let Ok(response) = pb::GetCdcRecordsResponse::decode(part) else { return };
-        let Ok(batch) = block_on(decoder.decode(&faults, after, response)) else { return };
+        let Ok(batch) = block_on(decoder.decode(&errors, after, response)) else { return };
         let mut last = after;
         for (at, _) in &batch.records {
             assert!(*at >= last && *at > after && *at <= batch.upto);
@@ -42,8 +42,8 @@ pub fn answers(data: &[u8]) {
     }
 }
 
-/// An answer with a record of each kind.
-pub fn all_answers() -> Vec<Vec<u8>> {
+/// Seed inputs: responses with a record of each kind.
+pub fn all_responses() -> Vec<Vec<u8>> {
     use pb::cdc_record::Record;
     let transaction = || Some(pb::SourceTransactionId { id: b"transfer".to_vec().into(), incarnation: 0 });
     let column = |name: &str, key| pb::Column { name: name.into(), type_name: "int8".into(), key };
@@ -70,27 +70,27 @@ pub fn all_answers() -> Vec<Vec<u8>> {
         Record::Split(pb::Split { children: vec!["t2".into()] }),
     ];
     let at = |index: u64| Some(pb::OpId { term: 1, index });
-    let placed =
+    let positioned =
         records.into_iter().zip(6..).map(|(record, index)| pb::CdcRecord { at: at(index), record: Some(record) });
-    let records: Vec<_> = placed.collect();
-    let answer = |records: &[pb::CdcRecord]| {
+    let records: Vec<_> = positioned.collect();
+    let response = |records: &[pb::CdcRecord]| {
         let upto = records.last().and_then(|record| record.at);
         pb::GetCdcRecordsResponse { records: records.to_vec(), upto, ..pb::GetCdcRecordsResponse::default() }
     };
-    let part = |records: &[pb::CdcRecord]| super::services::part(&answer(records).encode_to_vec());
+    let part = |records: &[pb::CdcRecord]| super::services::part(&response(records).encode_to_vec());
     vec![part(&records), [part(&records[..4]), part(&records[4..])].concat()]
 }
 
 const TYPES: [&str; 12] =
     ["int4", "int8", "float8", "numeric", "bool", "json", "jsonb", "timestamp", "timestamptz", "date", "bytea", "text"];
 
-/// A row: the first byte says of which types, the rest are its cells. Printed as JSON it is one line and one object.
+/// Prints a row: the first byte selects the column types, and the rest are the cells. The JSON output must be one object on one line.
 pub fn rows(data: &[u8]) {
     let Some((first, data)) = data.split_first() else { return };
     let cells: Vec<&[u8]> = data.split(|byte| *byte == b'|').take(TYPES.len()).collect();
-    let column = |(place, _): (usize, &&[u8])| Column {
-        name: format!("c{place}\""),
-        type_name: TYPES[(place + usize::from(*first)) % TYPES.len()].into(),
+    let column = |(index, _): (usize, &&[u8])| Column {
+        name: format!("c{index}\""),
+        type_name: TYPES[(index + usize::from(*first)) % TYPES.len()].into(),
         key: false,
     };
     let columns: Vec<Column> = cells.iter().enumerate().map(column).collect();
@@ -100,13 +100,13 @@ pub fn rows(data: &[u8]) {
     let mut line = String::new();
     if JsonRows::new(&columns, true).row(&row, &mut line).is_ok() {
         assert_eq!(line.matches('\n').count(), 1, "{line:?}");
-        // A number of JSON may be larger than any that is computed with.
+        // A JSON number may be too large for any numeric type, so the values are not parsed.
         let object: BTreeMap<String, serde::de::IgnoredAny> = serde_json::from_str(&line).expect(&line);
         assert_eq!(object.len(), columns.len() + 1);
     }
 }
 
-/// A row of every type.
+/// Seed inputs: rows with every type.
 pub fn all_rows() -> Vec<Vec<u8>> {
     let cells = [
         "-7|9223372036854775807|1.5e-7|NaN|t|{\"a\": [1]}|null|2026-01-02 03:04:05.678|2026-01-02 03:04:05+05:30|0044-03-15 BC|\\x00ff|~",

@@ -1,8 +1,6 @@
-//! Every handler of every gRPC service, as the server routes them: an input is a row of calls on engines in memory, each the
-//! number of a method and the bytes of its message. Whatever is asked, each call is answered, and nothing panics: not the
-//! handler, and not the tasks behind it.
+//! Fuzzes every handler of every gRPC service through the server's router. An input is a sequence of calls on in-memory engines, each a method number and the bytes of its message. Every call must get a response, and neither the handler nor the tasks behind it may panic.
 
-use super::formats::enveloped;
+use super::formats::wrap;
 use axum::Router;
 use axum::body::Body;
 use axum::http::{Request, header};
@@ -15,7 +13,7 @@ use tokio::time::timeout;
 use tonic::service::Routes;
 use tower::ServiceExt;
 use untorn::admin::health::Health;
-use untorn::admin::inspected::Inspected;
+use untorn::admin::inspected::InspectedApplier;
 use untorn::admin::server;
 use untorn::applier::leader::grpc::transaction_service;
 use untorn::applier::{Applier, Clock, Components, CopyOptions, Host, Leadership, NamedTablet, Tablets};
@@ -29,12 +27,12 @@ use untorn::tablet::grpc::tablet_service;
 use untorn::tablet::memory::{self, MemoryStore};
 use untorn::txn_log::MemoryLog;
 
-/// Calls of one input: enough to set up what another looks at.
+/// The maximum number of calls per input: enough for some calls to set up state for others.
 const CALLS: usize = 16;
-/// Seconds of the virtual clock within which a call is answered: the longest wait of a handler is a poll of a minute.
-const ANSWERED_WITHIN: Duration = Duration::from_secs(300);
+/// The virtual time within which a call must get a response. A handler's longest wait is a one-minute poll.
+const CALL_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The parts of an input: a length of two bytes each, then its bytes.
+/// Splits an input into parts, each prefixed by a two-byte length.
 pub fn parts(mut data: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let (length, rest) = data.split_first_chunk::<2>()?;
@@ -44,7 +42,7 @@ pub fn parts(mut data: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// Bytes as one of an input's parts.
+/// Encodes bytes as one part of an input.
 pub fn part(bytes: &[u8]) -> Vec<u8> {
     [&(bytes.len() as u16).to_be_bytes()[..], bytes].concat()
 }
@@ -104,45 +102,45 @@ const ADMIN: [&str; 14] = [
     TRANSACTION[7],
 ];
 
-/// Calls of the tablet service.
+/// Fuzzes the tablet service.
 pub fn tablet(data: &[u8]) {
     run(async {
         let (engine, _workers) = engine();
         let tablet: Arc<dyn TabletLeader> = Arc::new(engine);
         let routes = Routes::new(tablet_service([("r1".to_owned(), tablet)].into()));
-        answer_all(routes.prepare().into_axum_router(), &TABLET, data).await;
+        call_all(routes.prepare().into_axum_router(), &TABLET, data).await;
     });
 }
 
-/// Calls of the CDC service over a tablet's own WAL, and those that write to it.
+/// Fuzzes the CDC service over a tablet's own WAL, with the calls that write to that WAL.
 pub fn cdc(data: &[u8]) {
     run(async {
         let (engine, _workers) = engine();
         let wals = cdc_service(Arc::new(TabletWals::new(vec![engine.clone()])));
         let tablet: Arc<dyn TabletLeader> = Arc::new(engine);
         let routes = Routes::new(tablet_service([("r1".to_owned(), tablet)].into())).add_service(wals);
-        answer_all(routes.prepare().into_axum_router(), &CDC, data).await;
+        call_all(routes.prepare().into_axum_router(), &CDC, data).await;
     });
 }
 
-/// Calls of the transaction leader's service.
+/// Fuzzes the transaction leader's service.
 pub fn transaction(data: &[u8]) {
     run(async {
         let (applier, _workers) = applier(data).await;
         let routes = Routes::new(transaction_service(applier.leader()));
-        answer_all(routes.prepare().into_axum_router(), &TRANSACTION, data).await;
+        call_all(routes.prepare().into_axum_router(), &TRANSACTION, data).await;
     });
 }
 
-/// Calls of the admin service, and those that give it something to show.
+/// Fuzzes the admin service, with the calls that create state for it to report.
 pub fn admin(data: &[u8]) {
     run(async {
         let (applier, _workers) = applier(data).await;
-        let inspected = Arc::new(Inspected::new(applier.inspector(), false));
+        let inspected = Arc::new(InspectedApplier::new(applier.inspector(), false));
         let health = Health::default();
-        health.running(Some(inspected.clone()));
+        health.set_running(Some(inspected.clone()));
         let leader = Routes::new(transaction_service(applier.leader())).prepare().into_axum_router();
-        answer_all(
+        call_all(
             leader.merge(server::routes(inspected, health, Arc::default(), Arc::default()).reset_fallback()),
             &ADMIN,
             data,
@@ -151,7 +149,7 @@ pub fn admin(data: &[u8]) {
     });
 }
 
-/// Runs one input on a runtime of its own, whose clock jumps to whatever is waited for.
+/// Runs one input on a new runtime with a virtual clock.
 pub fn run(input: impl Future<Output = ()>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     runtime.block_on(input);
@@ -165,13 +163,13 @@ fn engine() -> (Engine<MemoryStore>, JoinSet<()>) {
     (engine, tasks)
 }
 
-/// A leader over a log in memory. How it decides comes from the input's length, so that both are met.
+/// Starts a leader over an in-memory log. The input's length selects the commit order, so that both are covered.
 pub async fn applier(data: &[u8]) -> (Applier, JoinSet<()>) {
     let (engine, workers) = engine();
     let commit_order = if data.len().is_multiple_of(2) { CommitOrder::CommonClock } else { CommitOrder::Ordered };
     let tablet = NamedTablet { name: "r1".into(), from_key: None, leader: Arc::new(engine) };
     let components = Components {
-        leadership: Leadership::Here {
+        leadership: Leadership::Local {
             log: Box::new(MemoryLog::default()),
             settings: Settings { commit_order, ..Settings::default() },
         },
@@ -188,13 +186,13 @@ pub async fn applier(data: &[u8]) -> (Applier, JoinSet<()>) {
 }
 
 /// Makes the input's calls, one after another.
-async fn answer_all(routes: Router, methods: &[&str], data: &[u8]) {
+async fn call_all(routes: Router, methods: &[&str], data: &[u8]) {
     for call in parts(data).take(CALLS) {
         let Some((method, message)) = call.split_first() else { continue };
         let method = methods[usize::from(*method) % methods.len()];
-        // A report travels in the log's envelope, whose checksum no fuzzer guesses.
+        // A report is wrapped in the log's envelope, whose checksum a fuzzer cannot guess.
         let message = match method {
-            REPORT => leader_pb::ReportRequest { report: enveloped(message).into() }.encode_to_vec(),
+            REPORT => leader_pb::ReportRequest { report: wrap(message).into() }.encode_to_vec(),
             _ => message.to_vec(),
         };
         let framed = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
@@ -203,7 +201,7 @@ async fn answer_all(routes: Router, methods: &[&str], data: &[u8]) {
             .header(header::TE, "trailers")
             .body(Body::from(framed))
             .unwrap();
-        let answered = timeout(ANSWERED_WITHIN, async {
+        let completed = timeout(CALL_TIMEOUT, async {
             let response = routes.clone().oneshot(request).await.unwrap();
             let status = response.headers().get("grpc-status").cloned();
             if std::env::var_os("UNTORN_FUZZ_TELL").is_some() {
@@ -211,11 +209,11 @@ async fn answer_all(routes: Router, methods: &[&str], data: &[u8]) {
             }
             axum::body::to_bytes(response.into_body(), usize::MAX).await
         });
-        assert!(answered.await.is_ok(), "{method} is not answered");
+        assert!(completed.await.is_ok(), "{method} is not answered");
     }
 }
 
-/// Calls as an input.
+/// Encodes calls as an input.
 fn calls(calls: &[(u8, Vec<u8>)]) -> Vec<u8> {
     calls.iter().flat_map(|(method, message)| part(&[&[*method][..], message].concat())).collect()
 }
@@ -291,7 +289,7 @@ fn apply() -> Vec<u8> {
     .encode_to_vec()
 }
 
-/// Calls of an applier on its tablet.
+/// Seed inputs: an applier's calls to its tablet.
 pub fn tablet_calls() -> Vec<Vec<u8>> {
     let tablet = || "r1".to_owned();
     let truncate = pb::write::Operation::Truncate(cdc_pb::Truncate {});
@@ -353,7 +351,7 @@ pub fn tablet_calls() -> Vec<Vec<u8>> {
     };
     let sync = pb::SyncRequest { tablet: tablet() }.encode_to_vec();
     let stats = pb::StatsRequest { tablet: tablet() }.encode_to_vec();
-    let begun = || vec![(0, announce()), (1, announce_puller())];
+    let setup = || vec![(0, announce()), (1, announce_puller())];
     let written =
         vec![(2, write_provisional()), (6, apply()), (8, sync), (7, read(3, false)), (7, read(3, true)), (9, stats)];
     let staged =
@@ -365,10 +363,10 @@ pub fn tablet_calls() -> Vec<Vec<u8>> {
     };
     let dropped = vec![(3, chunk.encode_to_vec()), (10, drop(Some(8))), (10, drop(None))];
     let copied = vec![(5, copy.encode_to_vec()), (6, apply()), (7, read(3, false))];
-    [written, staged, dropped, copied].map(|rest| calls(&[begun(), rest].concat())).into()
+    [written, staged, dropped, copied].map(|rest| calls(&[setup(), rest].concat())).into()
 }
 
-/// Calls of a reader of a tablet's WAL.
+/// Seed inputs: the calls of a reader of a tablet's WAL.
 pub fn cdc_calls() -> Vec<Vec<u8>> {
     let get = |after| {
         cdc_pb::GetCdcRecordsRequest {
@@ -386,8 +384,8 @@ pub fn cdc_calls() -> Vec<Vec<u8>> {
     let transaction = cdc_pb::SourceTransactionId { id: b"1".to_vec().into(), incarnation: 0 };
     let check = cdc_pb::CheckTransactionsRequest { tablet: "r0".into(), transactions: vec![transaction] };
     let written = [(3, announce()), (4, announce_puller()), (5, write_provisional()), (6, apply())];
-    let asked = [(0, Vec::new()), (1, get(0)), (1, get(2)), (2, check.encode_to_vec())];
-    vec![calls(&[written, asked].concat())]
+    let requests = [(0, Vec::new()), (1, get(0)), (1, get(2)), (2, check.encode_to_vec())];
+    vec![calls(&[written, requests].concat())]
 }
 
 fn open_stream(name: &str) -> Vec<u8> {
@@ -395,11 +393,11 @@ fn open_stream(name: &str) -> Vec<u8> {
     leader_pb::OpenStreamRequest { name, puller, held: None, found: None, unknown: None }.encode_to_vec()
 }
 
-/// A report's part of a call: its bytes without the envelope.
+/// Encodes a report as the message of a call, without the envelope's checksum.
 fn report(facts: Vec<Fact>) -> Vec<u8> {
     let (stream, puller) = (SourceTabletId(0), Epoch(1));
     let report = Report { stream, puller, upto: OpId::new(1, 9), facts, ..Report::default() };
-    super::formats::opened(&codec::encode(FORMAT_VERSION, &report).unwrap())
+    super::formats::strip_checksum(&codec::encode(FORMAT_VERSION, &report).unwrap())
 }
 
 fn table() -> Vec<u8> {
@@ -419,7 +417,7 @@ fn running() -> Vec<u8> {
     leader_pb::StreamStateRequest { stream: 0, puller: 1, state }.encode_to_vec()
 }
 
-/// Calls of a puller.
+/// Seed inputs: a puller's calls.
 pub fn transaction_calls() -> Vec<Vec<u8>> {
     let column = leader_pb::PublishedColumn { number: 1, name: "id".into(), type_id: 20, filled: false };
     let tables = || {
@@ -432,7 +430,7 @@ pub fn transaction_calls() -> Vec<Vec<u8>> {
     };
     let slot = leader_pb::SlotRequest { stream: 0, puller: 1, start: op_id(1), identity: "7".into(), tables: tables() };
     let published = leader_pb::PublishedRequest { stream: 0, puller: 1, flushed: op_id(2), tables: tables() };
-    let begun = leader_pb::CopyBegunRequest { stream: 0, puller: 1, tables: vec!["public.t".into()] };
+    let copy_started = leader_pb::CopyBegunRequest { stream: 0, puller: 1, tables: vec!["public.t".into()] };
     let copied = leader_pb::CopiedRequest {
         stream: 0,
         puller: 1,
@@ -446,22 +444,22 @@ pub fn transaction_calls() -> Vec<Vec<u8>> {
         (0, open_stream("a")),
         (3, slot.encode_to_vec()),
         (2, table()),
-        (5, begun.encode_to_vec()),
+        (5, copy_started.encode_to_vec()),
         (6, copied.encode_to_vec()),
         (4, published.encode_to_vec()),
         (7, running()),
     ];
     let mut all = vec![calls(&copying)];
-    for entry in super::formats::reported() {
+    for entry in super::formats::sample_facts() {
         all.push(calls(&[(0, open_stream("a")), (1, report(entry)), (8, record.encode_to_vec())]));
     }
-    // The other release, by the length.
+    // One more byte selects the other commit order.
     let longer: Vec<_> = all.iter().map(|calls| [&calls[..], b"\0"].concat()).collect();
     all.extend(longer);
     all
 }
 
-/// Calls of people.
+/// Seed inputs: an operator's calls.
 pub fn admin_calls() -> Vec<Vec<u8>> {
     let explain = admin_pb::ExplainRequest { transaction: "transfer".into() }.encode_to_vec();
     let scan = |at| admin_pb::ScanRequest { table: "public.t".into(), at }.encode_to_vec();
@@ -472,12 +470,12 @@ pub fn admin_calls() -> Vec<Vec<u8>> {
     let recopy = admin_pb::RecopyRequest { tablet: None, table: Some("public.t".into()) }.encode_to_vec();
     let verify = admin_pb::VerifyRequest { table: "public.t".into() }.encode_to_vec();
     let mut all = Vec::new();
-    for entry in super::formats::reported() {
-        let begun = [(10, open_stream("a")), (12, table()), (11, report(entry)), (13, running())];
-        let shown = [(0, Vec::new()), (1, explain.clone()), (2, Vec::new()), (4, safe.clone())];
-        let asked = [(4, latest.clone()), (4, at.clone()), (5, explain.clone()), (6, Vec::new())];
-        let done = [(7, recopy.clone()), (8, Vec::new()), (9, verify.clone()), (3, Vec::new())];
-        all.push(calls(&[begun, shown, asked, done].concat()));
+    for entry in super::formats::sample_facts() {
+        let setup = [(10, open_stream("a")), (12, table()), (11, report(entry)), (13, running())];
+        let queries = [(0, Vec::new()), (1, explain.clone()), (2, Vec::new()), (4, safe.clone())];
+        let requests = [(4, latest.clone()), (4, at.clone()), (5, explain.clone()), (6, Vec::new())];
+        let actions = [(7, recopy.clone()), (8, Vec::new()), (9, verify.clone()), (3, Vec::new())];
+        all.push(calls(&[setup, queries, requests, actions].concat()));
     }
     all
 }

@@ -1,7 +1,7 @@
-//! `untorn cut`, and point-in-time restores of real servers to what it keeps.
+//! `untorn cut`, and point-in-time recovery of real servers to the cuts that it saves.
 
 use crate::support::daemon::{Daemon, json_lines, source_of, source_tablet};
-use crate::support::postgres::{Postgres, execute, own};
+use crate::support::postgres::{Postgres, execute, chown_to_server};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,15 +11,15 @@ use tempfile::TempDir;
 use tokio_postgres::Client;
 use untorn::postgres::literal;
 
-/// A server, and the folder that it archives to.
-async fn archiving() -> (Postgres, TempDir) {
+/// Starts a server with WAL archiving, and returns it with its archive directory.
+async fn start_with_archive() -> (Postgres, TempDir) {
     let archive = tempfile::tempdir().unwrap();
-    own(archive.path());
+    chown_to_server(archive.path());
     let command = format!("archive_command=cp --sparse=always %p {}/%f", archive.path().display());
     (Postgres::start_with(&["archive_mode=on", &command]).await, archive)
 }
 
-/// Ten empty accounts.
+/// Creates and publishes a table of ten accounts with a zero balance.
 async fn open_accounts(session: &Client, shard: usize) {
     let sql = format!(
         "CREATE TABLE accounts (shard int DEFAULT {shard}, id int, balance int DEFAULT 0, PRIMARY KEY (shard, id));
@@ -35,7 +35,7 @@ async fn prepare(sessions: &[Client; 2], account: usize, gids: &[String; 2]) {
     }
 }
 
-/// Transfers between the two accounts of one number. Either server ends first, and some transfers roll back.
+/// Runs two-phase transfers between the two accounts with this ID. The servers take turns finishing first, and some transfers roll back.
 async fn transfers(sessions: [Client; 2], account: usize, stop: Arc<AtomicBool>) {
     for n in (0_usize..).take_while(|_| !stop.load(Ordering::Relaxed)) {
         let gids = [0, 1].map(|shard| format!("__pgdog_2pc_{account}_{n}_{shard}"));
@@ -49,7 +49,7 @@ async fn transfers(sessions: [Client; 2], account: usize, stop: Arc<AtomicBool>)
 }
 
 fn cut(daemon: &Daemon, dir: &Path, options: &[&str]) -> Result<Value, String> {
-    let output = daemon.ask(&[&["cut", "--format", "json", "--dir", dir.to_str().unwrap()], options].concat());
+    let output = daemon.admin_command(&[&["cut", "--format", "json", "--dir", dir.to_str().unwrap()], options].concat());
     if output.status.success() {
         Ok(json_lines(&output).remove(0))
     } else {
@@ -67,10 +67,10 @@ async fn balances(server: &Postgres, database: &str) -> Vec<i64> {
     rows.iter().map(|balance| balance.parse().unwrap()).collect()
 }
 
-/// `RESTORES=100` takes as many cuts.
+/// The variable `RESTORES` sets the number of cuts to take and restore (default 3).
 #[tokio::test(flavor = "multi_thread")]
-async fn two_servers_under_transfers_are_restored_to_one_moment() {
-    let ((a, archive_a), (b, archive_b)) = tokio::join!(archiving(), archiving());
+async fn two_servers_under_transfers_are_restored_to_one_consistent_cut() {
+    let ((a, archive_a), (b, archive_b)) = tokio::join!(start_with_archive(), start_with_archive());
     let (servers, archives, dir) = ([a, b], [archive_a, archive_b], tempfile::tempdir().unwrap());
     let connect = async || [servers[0].connect().await, servers[1].connect().await];
     let sessions = connect().await;
@@ -78,7 +78,7 @@ async fn two_servers_under_transfers_are_restored_to_one_moment() {
     let mut daemon = Daemon::new(&source_of(&servers));
     daemon.start();
     daemon.until_ready().await;
-    // Their coordinators died: one between its commits, one before them.
+    // Two transactions whose coordinators died: one between its commits, one before them.
     let odd = "it's $$ \\gexec :x\n-- ü";
     prepare(&sessions, 8, &[odd.into(), odd.into()]).await;
     execute(&sessions[0], &format!("COMMIT PREPARED {}", literal(odd))).await;
@@ -93,7 +93,7 @@ async fn two_servers_under_transfers_are_restored_to_one_moment() {
     let mut cuts: Vec<Value> = (1..restores).map(|_| cut(&daemon, dir.path(), &[]).unwrap()).collect();
     stop.store(true, Ordering::Relaxed);
     load.join_all().await;
-    // The last one is of idle servers, by a daemon that has only its log.
+    // The last cut is taken of idle servers, by a restarted daemon that has only its transaction log.
     daemon.kill();
     daemon.start();
     daemon.until_ready().await;
@@ -123,12 +123,12 @@ async fn two_servers_under_transfers_are_restored_to_one_moment() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn databases_of_one_server_share_a_position_also_under_atomic_release() {
-    let ((server, archive), dir) = (archiving().await, tempfile::tempdir().unwrap());
+async fn databases_of_one_server_share_a_position_also_in_atomic_commit_order() {
+    let ((server, archive), dir) = (start_with_archive().await, tempfile::tempdir().unwrap());
     server.execute("CREATE DATABASE second").await;
     let sessions = [server.connect().await, server.connect_to("second").await];
     tokio::join!(open_accounts(&sessions[0], 0), open_accounts(&sessions[1], 1));
-    // What is not replicated is restored whole, too.
+    // Transactions on tables that are not replicated are restored atomically too.
     execute(
         &sessions[1],
         "DROP PUBLICATION untorn; CREATE TABLE t (id int PRIMARY KEY); CREATE PUBLICATION untorn FOR TABLE t",
@@ -155,7 +155,7 @@ async fn databases_of_one_server_share_a_position_also_under_atomic_release() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_cut_is_kept_whose_wal_is_not_archived() {
+async fn a_cut_is_not_saved_unless_its_wal_is_archived() {
     let (mut server, dir) = (Postgres::start().await, tempfile::tempdir().unwrap());
     server.execute("CREATE ROLE replicator LOGIN REPLICATION IN ROLE pg_read_all_data").await;
     open_accounts(&server.connect().await, 0).await;
@@ -166,7 +166,7 @@ async fn no_cut_is_kept_whose_wal_is_not_archived() {
     let refused = async |why: &str| {
         daemon
             .until(why, || {
-                Some(cut(&daemon, dir.path(), &["--timeout", "1s"]).unwrap_err()).filter(|said| said.contains(why))
+                Some(cut(&daemon, dir.path(), &["--timeout", "1s"]).unwrap_err()).filter(|error| error.contains(why))
             })
             .await
     };

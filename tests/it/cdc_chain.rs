@@ -1,6 +1,6 @@
-//! A replica of PostgreSQL at a tablet server is the source of a second one, which comes when the WAL has none of its rows.
+//! A replica of PostgreSQL on a tablet server is the source of a second replica, which starts when the WAL no longer has its rows.
 
-use crate::cdc_source::{cause, summed, told};
+use crate::cdc_source::{cause, balanced_rows, output_text};
 use crate::support::daemon::{Daemon, source_of};
 use crate::support::postgres::Postgres;
 use std::process::Command;
@@ -13,16 +13,16 @@ fn rows(daemon: &Daemon, table: &str) -> Option<Vec<String>> {
     Some(rows)
 }
 
-/// Waits until the replica has the server's rows of a table of two columns.
-async fn equal(server: &Postgres, daemon: &Daemon, table: &str) {
-    let mut wanted = server.execute(&format!("SELECT id || ',' || balance FROM {table}")).await;
-    wanted.sort();
-    daemon.until(table, || summed(daemon, TOTAL).and(rows(daemon, table)).filter(|rows| *rows == wanted)).await;
+/// Waits until the replica has the same rows as the server in a two-column table.
+async fn until_equal(server: &Postgres, daemon: &Daemon, table: &str) {
+    let mut expected = server.execute(&format!("SELECT id || ',' || balance FROM {table}")).await;
+    expected.sort();
+    daemon.until(table, || balanced_rows(daemon, TOTAL).and(rows(daemon, table)).filter(|rows| *rows == expected)).await;
 }
 
 async fn transfer(server: &Postgres, from: u32) {
-    let moved = format!("balance + (id % 2 * 2 - 1) * {from} WHERE id BETWEEN {from} AND {from} + 19");
-    server.execute(&format!("UPDATE accounts SET balance = {moved}; INSERT INTO lines VALUES (1, 1)")).await;
+    let assignment = format!("balance + (id % 2 * 2 - 1) * {from} WHERE id BETWEEN {from} AND {from} + 19");
+    server.execute(&format!("UPDATE accounts SET balance = {assignment}; INSERT INTO lines VALUES (1, 1)")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -50,32 +50,32 @@ async fn a_replica_is_the_next_ones_source() {
     first.start();
     first.until_ready().await;
     transfer(&server, 1).await;
-    equal(&server, &first, "public.accounts").await;
+    until_equal(&server, &first, "public.accounts").await;
 
     let mut second = Daemon::new(&format!("[source]\nkind = \"cdc\"\n{}", entries("source")));
-    let checked = second.configured(&["check", "--connect"]);
-    assert!(checked.status.success() && told(&checked).contains("serves copies"), "{}", told(&checked));
+    let checked = second.config_command(&["check", "--connect"]);
+    assert!(checked.status.success() && output_text(&checked).contains("serves copies"), "{}", output_text(&checked));
     second.start();
-    equal(&server, &second, "public.accounts").await;
+    until_equal(&server, &second, "public.accounts").await;
     transfer(&server, 2).await;
-    equal(&server, &second, "public.accounts").await;
-    // At the very time of the last commit.
-    assert!(second.ask(&["recopy", "--table", "public.accounts"]).status.success());
+    until_equal(&server, &second, "public.accounts").await;
+    // The copy is taken exactly at the time of the last commit.
+    assert!(second.admin_command(&["recopy", "--table", "public.accounts"]).status.success());
     let is_done = || {
-        summed(&second, TOTAL)
+        balanced_rows(&second, TOTAL)
             .and(second.status())
             .filter(|s| (0..2).all(|n| s["streams"][n]["copy"]["state"] == "done"))
     };
     second.until("it is copied", is_done).await;
-    equal(&server, &second, "public.accounts").await;
+    until_equal(&server, &second, "public.accounts").await;
 
     server.execute("DELETE FROM lines WHERE ctid = '(0,1)'; ALTER PUBLICATION untorn ADD TABLE later").await;
     for from in 3..30 {
         transfer(&server, from).await;
-        summed(&second, TOTAL).unwrap();
+        balanced_rows(&second, TOTAL).unwrap();
     }
     for table in ["public.later", "public.accounts", "public.lines"] {
-        equal(&server, &second, table).await;
+        until_equal(&server, &second, table).await;
     }
 
     tablets.kill();
@@ -83,7 +83,7 @@ async fn a_replica_is_the_next_ones_source() {
     assert!(Command::new("cp").arg("-a").args([&tablets.data(), &backup]).status().unwrap().success());
     tablets.start();
     transfer(&server, 30).await;
-    equal(&server, &second, "public.accounts").await;
+    until_equal(&server, &second, "public.accounts").await;
     tablets.kill();
     std::fs::remove_dir_all(tablets.data()).unwrap();
     std::fs::rename(backup, tablets.data()).unwrap();

@@ -1,4 +1,4 @@
-//! CDC services in another language, to which everything happens while money moves. Every read is summed.
+//! CDC services written in Python that undergo splits, failovers and faults during bank transfers. Every read checks the total.
 
 use crate::support::daemon::{Daemon, free_port};
 use crate::support::python::python;
@@ -9,10 +9,10 @@ use std::process::{Child, ChildStdout, Command, Output, Stdio};
 
 const TABLE: &str = "public.accounts";
 
-/// A Python program that is spoken to in lines. Dropping it kills it.
+/// A Python process with a line-based protocol on its standard input and output. It is killed on drop.
 struct Service {
     process: Child,
-    answers: BufReader<ChildStdout>,
+    responses: BufReader<ChildStdout>,
 }
 
 impl Service {
@@ -20,12 +20,12 @@ impl Service {
         let mut command = Command::new(python("cdc").join("python"));
         command.current_dir(env!("CARGO_MANIFEST_DIR")).arg(program).args(arguments.split_whitespace());
         let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        Self { answers: BufReader::new(process.stdout.take().unwrap()), process }
+        Self { responses: BufReader::new(process.stdout.take().unwrap()), process }
     }
 
     fn line(&mut self) -> String {
         let mut line = String::new();
-        assert!(self.answers.read_line(&mut line).unwrap() > 0, "the service has ended");
+        assert!(self.responses.read_line(&mut line).unwrap() > 0, "the service has ended");
         line
     }
 }
@@ -36,32 +36,33 @@ impl Drop for Service {
     }
 }
 
-/// `tests/cdc/store.py`, and a replica of it.
+/// The test store `tests/cdc/store.py` and a daemon that replicates it.
 struct World {
     store: Service,
     daemon: Daemon,
 }
 
-pub fn told(output: &Output) -> String {
+/// Returns a process's standard output followed by its standard error.
+pub fn output_text(output: &Output) -> String {
     format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
 }
 
-/// The rows at safe time, if the replica is read. Their second columns must add up to `total`.
-pub fn summed(daemon: &Daemon, total: i64) -> Option<BTreeSet<String>> {
+/// Returns the rows at safe time if the replica is readable, and asserts that their second column adds up to `total`.
+pub fn balanced_rows(daemon: &Daemon, total: i64) -> Option<BTreeSet<String>> {
     let rows = daemon.scan(TABLE, "safe", "csv").ok()?;
     let balances = rows.lines().map(|row| row.split(',').nth(1).unwrap().parse::<i64>().unwrap());
     assert_eq!(balances.sum::<i64>(), total, "a read is torn\n{rows}\n{}", daemon.log());
     Some(rows.lines().map(str::to_owned).collect())
 }
 
-/// The cause of a stream in this state that says so.
-pub fn cause(status: &Value, state: &str, says: &str) -> Option<String> {
+/// Returns the first cause that contains `needle` among the streams in `state`.
+pub fn cause(status: &Value, state: &str, needle: &str) -> Option<String> {
     let streams = status["streams"].as_array()?.iter().filter(|stream| stream["state"] == state);
-    streams.filter_map(|stream| stream["cause"].as_str()).find(|cause| cause.contains(says)).map(str::to_owned)
+    streams.filter_map(|stream| stream["cause"].as_str()).find(|cause| cause.contains(needle)).map(str::to_owned)
 }
 
 impl World {
-    /// The replica is not started. It knows the second server only of a store that names none.
+    /// Starts the store but not the daemon. The second server is configured only for a store that does not list its servers.
     fn new(flaws: &str, entries: &str) -> Self {
         let (first, second) = (free_port(), free_port());
         let more = if flaws.contains("released") { format!(", 127.0.0.1:{second}") } else { String::new() };
@@ -76,7 +77,7 @@ impl World {
     async fn running(flaws: &str, entries: &str) -> Self {
         let mut world = Self::new(flaws, entries);
         world.daemon.start();
-        world.equal("at first").await;
+        world.until_equal("at first").await;
         world
     }
 
@@ -86,40 +87,40 @@ impl World {
     }
 
     fn untorn(&self, command: &str) -> String {
-        let output = self.daemon.ask(&command.split(' ').collect::<Vec<_>>());
-        assert!(output.status.success(), "{command}: {}", told(&output));
-        told(&output)
+        let output = self.daemon.admin_command(&command.split(' ').collect::<Vec<_>>());
+        assert!(output.status.success(), "{command}: {}", output_text(&output));
+        output_text(&output)
     }
 
     fn rows(&self) -> Option<BTreeSet<String>> {
-        summed(&self.daemon, 60_000)
+        balanced_rows(&self.daemon, 60_000)
     }
 
-    /// Waits until the replica moves, and then until it has the store's rows.
-    async fn equal(&mut self, when: &str) {
+    /// Waits until the replica's rows have changed twice, and then until they equal the store's.
+    async fn until_equal(&mut self, when: &str) {
         for _ in 0..2 {
             let before = self.rows();
             self.daemon.until(when, || self.rows().filter(|rows| Some(rows) != before.as_ref())).await;
         }
-        self.has_the_rows(when).await;
+        self.until_rows_match(when).await;
     }
 
-    async fn has_the_rows(&mut self, when: &str) {
-        let wanted = self.store("pause").split(' ').map(str::to_owned).collect();
-        self.daemon.until(when, || self.rows().filter(|rows| *rows == wanted)).await;
+    async fn until_rows_match(&mut self, when: &str) {
+        let expected = self.store("pause").split(' ').map(str::to_owned).collect();
+        self.daemon.until(when, || self.rows().filter(|rows| *rows == expected)).await;
         self.store("resume");
     }
 
-    /// Waits until a stream is in this state for such a cause, while the replica can be read.
-    async fn says(&self, state: &str, says: &str) -> String {
+    /// Waits until the replica is readable and a stream is in `state` with a cause that contains `needle`.
+    async fn until_cause(&self, state: &str, says: &str) -> String {
         self.daemon.until(says, || self.rows().and_then(|_| cause(&self.daemon.status()?, state, says))).await
     }
 
-    async fn applied(&self, name: &str) {
+    async fn until_applied(&self, name: &str) {
         self.daemon.until(name, || self.daemon.explain(name).pop().filter(|found| found["status"] == "APPLIED")).await;
     }
 
-    async fn retried(&self) {
+    async fn retry_until_running(&self) {
         let runs = || {
             self.untorn("retry");
             cause(&self.daemon.status()?, "stopped", "").is_none().then_some(())
@@ -127,7 +128,7 @@ impl World {
         self.daemon.until("every stream runs", runs).await;
     }
 
-    async fn has_streams(&self, names: &str) {
+    async fn until_streams(&self, names: &str) {
         let has = |status: &Value| {
             let streams = status["streams"].as_array().unwrap().iter().filter_map(|stream| stream["name"].as_str());
             streams.collect::<BTreeSet<_>>() == names.split(' ').collect()
@@ -136,8 +137,8 @@ impl World {
     }
 
     fn check(&self) -> (bool, String) {
-        let output = self.daemon.configured(&["check", "--connect"]);
-        (output.status.success(), told(&output))
+        let output = self.daemon.config_command(&["check", "--connect"]);
+        (output.status.success(), output_text(&output))
     }
 }
 
@@ -146,58 +147,58 @@ async fn the_example_is_replicated_and_another_one_at_its_address_is_noticed() {
     let port = free_port().to_string();
     let mut example = Service::start("examples/cdc_service.py", &port);
     let mut daemon = Daemon::new(&(0..6).map(|_| example.line()).skip(1).collect::<String>());
-    let checked = told(&daemon.configured(&["check", "--connect"]));
+    let checked = output_text(&daemon.config_command(&["check", "--connect"]));
     assert!(
         checked.contains("odd: ") && checked.contains("serves copies") && checked.contains("no faults"),
         "{checked}"
     );
     daemon.start();
-    let first = daemon.until("rows", || summed(&daemon, 100_000)).await;
-    daemon.until("money moves", || summed(&daemon, 100_000).filter(|rows| *rows != first)).await;
+    let first = daemon.until("rows", || balanced_rows(&daemon, 100_000)).await;
+    daemon.until("money moves", || balanced_rows(&daemon, 100_000).filter(|rows| *rows != first)).await;
     drop(example);
     let _another = Service::start("examples/cdc_service.py", &port);
     daemon.until("it stops", || cause(&daemon.status()?, "stopped", "has another history")).await;
-    let last = summed(&daemon, 100_000).unwrap();
-    assert!(daemon.ask(&["recopy", "--server", "even"]).status.success());
-    daemon.until("it goes on", || Some(summed(&daemon, 100_000).unwrap()).filter(|rows| *rows != last)).await;
+    let last = balanced_rows(&daemon, 100_000).unwrap();
+    assert!(daemon.admin_command(&["recopy", "--server", "even"]).status.success());
+    daemon.until("it goes on", || Some(balanced_rows(&daemon, 100_000).unwrap()).filter(|rows| *rows != last)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn splits_merges_and_moves_need_no_person() {
+async fn splits_merges_and_moves_need_no_operator() {
     for (flaws, entries) in [("", "a"), ("released", "a b c")] {
         let mut world = World::running(flaws, entries).await;
         for change in ["split a a1,a2", "move b", "split a2,b m"] {
             world.store(change);
-            world.equal(change).await;
+            world.until_equal(change).await;
         }
         world.daemon.kill();
         for change in ["split m m1,m2", "split m1,c n", "move a1"] {
             world.store(change);
         }
         world.daemon.start();
-        world.equal("after a restart").await;
-        world.has_streams("a1 m2 n").await;
+        world.until_equal("after a restart").await;
+        world.until_streams("a1 m2 n").await;
         assert!(!world.daemon.log().contains("the stream stops"), "{}", world.daemon.log());
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_source_that_lost_records_stops_and_is_copied_again_while_people_read() {
+async fn a_source_that_lost_records_stops_and_is_recopied_while_clients_read() {
     let mut world = World::running("", "a").await;
     world.store("fail_over");
-    world.equal("a standby that had everything").await;
+    world.until_equal("a standby that had everything").await;
     world.store("back_up");
     world.store("split a a1,a2");
-    world.equal("after the backup").await;
+    world.until_equal("after the backup").await;
     world.store("restore");
-    let cause = world.says("stopped", "has another history after").await;
+    let cause = world.until_cause("stopped", "has another history after").await;
     assert!(cause.contains("untorn recopy --server"), "{cause}");
     world.store("slow_copies 0.5");
     world.untorn("recopy --server b");
     let (before, time) = (world.rows().unwrap(), world.daemon.safe_time());
     world.daemon.until("readers are served", || (world.rows().unwrap() != before).then_some(())).await;
-    world.equal("restored").await;
-    world.has_streams("a b c").await;
+    world.until_equal("restored").await;
+    world.until_streams("a b c").await;
     let past = world.daemon.scan(TABLE, &time, "csv").unwrap();
     assert_eq!(past.lines().map(str::to_owned).collect::<BTreeSet<_>>(), before);
     let gap = world.daemon.scan(TABLE, &(time.parse::<u64>().unwrap() + 1).to_string(), "csv").unwrap_err();
@@ -206,16 +207,16 @@ async fn a_source_that_lost_records_stops_and_is_copied_again_while_people_read(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_that_lagged_does_not_show_what_the_others_should_never_have_brought() {
+async fn a_lagging_stream_does_not_make_invalid_records_of_other_streams_visible() {
     let mut world = World::running("whole-rows", "a").await;
     for change in ["pause", "hang b", "back_up", "transfer 0 1 b"] {
         world.store(change);
     }
     let builds_on_it = world.store("transfer 0 2 a");
-    world.says("waiting", "has not answered for").await;
-    world.applied(&builds_on_it).await;
+    world.until_cause("waiting", "has not answered for").await;
+    world.until_applied(&builds_on_it).await;
     world.store("restore");
-    world.says("stopped", "has another history after").await;
+    world.until_cause("stopped", "has another history after").await;
     world.store("hang");
     let checkpoint = || {
         world.rows().unwrap();
@@ -227,30 +228,30 @@ async fn a_stream_that_lagged_does_not_show_what_the_others_should_never_have_br
         world.daemon.until("b goes on", || (checkpoint() != before).then_some(())).await;
     }
     world.untorn("recopy --server a");
-    // The rows alone may be those from before the copy.
+    // Equal rows alone prove nothing: they may be those from before the copy.
     world.store("resume");
-    world.equal("restored").await;
+    world.until_equal("restored").await;
 
     world.store("hang b");
     let half = world.store("spoil tablet");
-    world.applied(&half).await;
+    world.until_applied(&half).await;
     world.store("hang");
-    world.says("stopped", "it is committed already").await;
-    assert!(!world.daemon.ask(&["skip", &half]).status.success(), "half of it would be shown");
+    world.until_cause("stopped", "it is committed already").await;
+    assert!(!world.daemon.admin_command(&["skip", &half]).status.success(), "half of it would be shown");
     world.store("repair");
     world.untorn("recopy --server a");
-    world.equal("a Commit record that left out a tablet").await;
+    world.until_equal("a Commit record that left out a tablet").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_log_that_was_collected_is_joined_again_through_kills_and_splits() {
+async fn a_garbage_collected_log_is_rejoined_despite_kills_and_splits() {
     let mut world = World::running("", "a b c").await;
     world.daemon.kill();
     for change in ["split a a1,a2", "load", "forget", "slow_copies 0.5"] {
         world.store(change);
     }
     world.daemon.start();
-    world.says("stopped", "untorn recopy --server").await;
+    world.until_cause("stopped", "untorn recopy --server").await;
     world.untorn("recopy --server b");
     let copies =
         |status: &Value| status["streams"].as_array().unwrap().iter().any(|s| s["copy"]["rows"].as_u64() > Some(0));
@@ -258,68 +259,68 @@ async fn a_log_that_was_collected_is_joined_again_through_kills_and_splits() {
     world.store("split b b1,b2");
     world.daemon.kill();
     world.daemon.start();
-    world.equal("joined again").await;
-    world.has_streams("a1 a2 b1 b2 c").await;
+    world.until_equal("joined again").await;
+    world.until_streams("a1 a2 b1 b2 c").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_table_is_copied_again_beside_its_streams() {
+async fn a_table_is_recopied_while_its_streams_run() {
     let mut world = World::running("", "a").await;
     world.store("split a a1,a2");
     world.store("slow_copies 0.3");
-    world.equal("split").await;
+    world.until_equal("split").await;
     world.untorn("recopy --table public.accounts");
     world.store("split b,c m");
     let is_done = |status: &Value| status["streams"].as_array().unwrap().iter().all(|s| s["copy"]["state"] == "done");
     world.daemon.until("it is copied", || world.rows().map(|_| world.daemon.status().filter(is_done)).unwrap()).await;
-    world.equal("copied under load").await;
+    world.until_equal("copied under load").await;
 
     world.store("pause");
     world.store("load");
     let loaded: u64 = world.store("now").parse().unwrap();
     world.daemon.until("safe time", || (world.daemon.safe_time().parse::<u64>().ok()? > loaded).then_some(())).await;
     world.untorn("recopy --table public.accounts");
-    world.has_the_rows("rows that no record carried").await;
+    world.until_rows_match("rows that no record carried").await;
     world.store("pause");
     world.store("load announced");
-    world.has_the_rows("a Recopy record").await;
+    world.until_rows_match("a Recopy record").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_service_that_sets_its_records_right_goes_on() {
+async fn streams_resume_after_the_service_corrects_its_records() {
     let mut world = World::running("released", "a b c").await;
-    // Whichever comes second of the wrong Commit record and the Applying record is refused.
+    // The wrong Commit record conflicts with the Applying record: whichever arrives second is rejected.
     for later in ["b", "c"] {
         world.store(&format!("hang {later}"));
         let name = world.store("spoil count");
-        world.says("waiting", "has not answered for").await;
+        world.until_cause("waiting", "has not answered for").await;
         world.daemon.until_waits_for(&name, "not-polled", Some(later)).await;
         world.store("hang");
-        world.says("stopped", &format!("untorn skip {name}")).await;
+        world.until_cause("stopped", &format!("untorn skip {name}")).await;
         world.store("correct");
-        world.retried().await;
-        world.equal("corrected").await;
+        world.retry_until_running().await;
+        world.until_equal("corrected").await;
     }
-    for (how, says) in [("no-write", "but 0 came"), ("key", "is not its row's own")] {
+    for (how, expected) in [("no-write", "but 0 came"), ("key", "is not its row's own")] {
         world.store(&format!("spoil {how}"));
         world.store("pause");
-        world.says("stopped", says).await;
+        world.until_cause("stopped", expected).await;
         world.store("repair");
-        world.retried().await;
-        world.has_the_rows(how).await;
+        world.retry_until_running().await;
+        world.until_rows_match(how).await;
     }
-    let refused = told(&world.daemon.ask(&["recopy", "--server", "a"]));
+    let refused = output_text(&world.daemon.admin_command(&["recopy", "--server", "a"]));
     assert!(refused.contains("serves no copies"), "{refused}");
-    world.equal("nothing has left").await;
+    world.until_equal("nothing has left").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_never_set_right_is_given_up_and_named() {
+async fn an_uncorrected_transaction_can_be_skipped_and_is_reported() {
     let mut world = World::running("", "a").await;
-    assert!(!world.daemon.ask(&["skip", "t1"]).status.success(), "nothing is wrong with it");
+    assert!(!world.daemon.admin_command(&["skip", "t1"]).status.success(), "nothing is wrong with it");
     for how in ["count", "clock", "future", "key", "no-applying"] {
         world.store("pause");
-        // So that it is known what the transaction wrote.
+        // Delay c, so that the daemon first learns what the transaction wrote.
         world.store("hang c");
         let name = world.store(&format!("spoil {how}"));
         let spoiled: u64 = world.store("now").parse().unwrap();
@@ -328,15 +329,15 @@ async fn what_is_never_set_right_is_given_up_and_named() {
             .until("a's part", || world.daemon.explain(&name).pop().filter(|e| e["involved"][0]["tablet"] == "a"))
             .await;
         world.store("hang");
-        world.says("stopped", &format!("untorn skip {name}")).await;
+        world.until_cause("stopped", &format!("untorn skip {name}")).await;
         let skipped = world.untorn(&format!("skip {name}"));
         assert!(skipped.contains("left out at a: 1 write"), "{how}: {skipped}");
-        let goes_on = || world.rows().filter(|_| world.daemon.safe_time().parse::<u64>().unwrap() > spoiled);
-        world.daemon.until(how, goes_on).await;
+        let advances = || world.rows().filter(|_| world.daemon.safe_time().parse::<u64>().unwrap() > spoiled);
+        world.daemon.until(how, advances).await;
         assert!(world.untorn("status").contains(&format!("transaction {name} was given up")));
         assert!(world.daemon.log().contains(&format!("{name}; left out at a")), "{}", world.daemon.log());
         world.untorn("recopy --table public.accounts");
-        world.has_the_rows(how).await;
+        world.until_rows_match(how).await;
         assert!(!world.untorn("status").contains("given up"));
     }
     world.store("spoil unknown-row");
@@ -345,14 +346,14 @@ async fn what_is_never_set_right_is_given_up_and_named() {
         .until("it stops", || cause(&world.daemon.status()?, "stopped", "unchanged columns of row (999)"))
         .await;
     world.untorn("recopy --server b");
-    world.equal("a row that was never sent").await;
+    world.until_equal("a row that was never sent").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_tablet_that_the_copy_missed_stops_its_stream() {
     let mut world = World::new("hides-c", "a");
     world.store("pause");
-    // Until c has sent a SafeTime record.
+    // Wait until c has sent a SafeTime record.
     tokio::time::sleep(std::time::Duration::from_millis(200)).await;
     world.daemon.start();
     world.daemon.until_ready().await;
@@ -363,17 +364,17 @@ async fn a_tablet_that_the_copy_missed_stops_its_stream() {
     world.untorn("recopy --server c");
     world.daemon.until("the new copy", || rows().filter(|rows| Some(*rows) > lacking)).await;
     world.store("resume");
-    world.equal("after the copy").await;
+    world.until_equal("after the copy").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn check_names_the_usual_mistakes() {
-    let mut right = World::new("", "a");
-    let (passes, said) = right.check();
-    assert!(passes && said.contains("c: ") && said.contains(" Write; public.accounts; SafeTime "), "{said}");
-    assert_eq!(right.store("kept_for"), "0");
-    drop(right);
-    for (flaws, entries, command, passes, says) in [
+    let mut correct = World::new("", "a");
+    let (passes, output) = correct.check();
+    assert!(passes && output.contains("c: ") && output.contains(" Write; public.accounts; SafeTime "), "{output}");
+    assert_eq!(correct.store("kept_for"), "0");
+    drop(correct);
+    for (flaws, entries, command, passes, expected) in [
         ("released", "a b c", "resume", true, "names no history"),
         ("released", "a b", "resume", true, "lists tablet \"c\", and no entry reads it"),
         ("no-copies", "a", "resume", true, "\nc: "),
@@ -385,7 +386,7 @@ async fn check_names_the_usual_mistakes() {
     ] {
         let mut world = World::new(flaws, entries);
         world.store(command);
-        let (passed, said) = world.check();
-        assert!(passed == passes && said.contains(says), "{flaws}, {command}: {said}");
+        let (passed, output) = world.check();
+        assert!(passed == passes && output.contains(expected), "{flaws}, {command}: {output}");
     }
 }

@@ -1,36 +1,36 @@
-//! `untorn check --connect` against real servers: every fault at once, and its statements mend them as they stand.
+//! `untorn check --connect` against real servers: it reports all errors at once, and the SQL that it prints fixes them verbatim.
 
-use crate::support::daemon::{at_home, binary, source_tablet};
+use crate::support::daemon::{isolate_in, binary, source_tablet};
 use crate::support::postgres::{Postgres, execute};
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// A configuration of these source tablets in a folder of its own.
+/// Writes a configuration with these source tablets into a new temporary directory.
 fn configuration(keys: &str, tablets: &str) -> TempDir {
-    let folder = tempfile::tempdir().unwrap();
-    let text = format!("data_dir = {:?}\n[source]\nkind = \"postgres\"\n{keys}{tablets}", folder.path().join("data"));
-    std::fs::write(folder.path().join("untorn.toml"), text).unwrap();
-    folder
+    let dir = tempfile::tempdir().unwrap();
+    let text = format!("data_dir = {:?}\n[source]\nkind = \"postgres\"\n{keys}{tablets}", dir.path().join("data"));
+    std::fs::write(dir.path().join("untorn.toml"), text).unwrap();
+    dir
 }
 
-/// The exit code, and the report.
-fn check(folder: &TempDir) -> (i32, Value) {
+/// Runs `check --connect` and returns its exit code and JSON report.
+fn check(dir: &TempDir) -> (i32, Value) {
     let mut command = binary();
-    command.args(["check", "--connect", "--format", "json", "--config"]).arg(folder.path().join("untorn.toml"));
-    at_home(&mut command, folder.path());
+    command.args(["check", "--connect", "--format", "json", "--config"]).arg(dir.path().join("untorn.toml"));
+    isolate_in(&mut command, dir.path());
     let output = tokio::task::block_in_place(|| command.output()).unwrap();
     let report = serde_json::from_slice(&output.stdout);
     (output.status.code().unwrap(), report.unwrap_or_else(|error| panic!("{error}: {output:?}")))
 }
 
-/// The `what`, or the `sql`, of every entry of a list.
-fn entries(report: &Value, list: &str, part: &str) -> Vec<String> {
+/// Returns one field (`what` or `sql`) of every entry in one of the report's lists.
+fn entries(report: &Value, list: &str, field: &str) -> Vec<String> {
     let entries = report[list].as_array().unwrap();
-    entries.iter().map(|entry| entry[part].as_str().unwrap().to_owned()).collect()
+    entries.iter().map(|entry| entry[field].as_str().unwrap().to_owned()).collect()
 }
 
-/// Runs what mends the entries of a list, each line as it stands.
-async fn mend(server: &Postgres, report: &Value, list: &str) {
+/// Runs the suggested SQL of every entry in a list, line by line and verbatim.
+async fn run_fixes(server: &Postgres, report: &Value, list: &str) {
     let session = server.connect().await;
     for statement in entries(report, list, "sql").iter().flat_map(|sql| sql.lines()) {
         execute(&session, statement).await;
@@ -38,8 +38,8 @@ async fn mend(server: &Postgres, report: &Value, list: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_check_prints_mends_a_server_as_it_stands() {
-    // Settings of the file, not of the command line, which nothing overrides.
+async fn the_sql_that_check_prints_fixes_a_server_verbatim() {
+    // The settings go into the configuration file, because ALTER SYSTEM cannot override the command line.
     let mut server = Postgres::start_plain(&["max_connections=20"]).await;
     let settings = "ALTER SYSTEM SET wal_level = 'replica'; ALTER SYSTEM SET max_prepared_transactions = 0;
         ALTER SYSTEM SET max_replication_slots = 1; ALTER SYSTEM SET max_wal_senders = 1;
@@ -61,9 +61,9 @@ async fn what_check_prints_mends_a_server_as_it_stands() {
         )
         .await;
     let url = server.url("postgres").replace("postgres@", "reader@");
-    let folder = configuration("", &source_tablet("shard-a", &url));
+    let dir = configuration("", &source_tablet("shard-a", &url));
 
-    let (code, report) = check(&folder);
+    let (code, report) = check(&dir);
     assert_eq!(code, 64, "{report}");
     assert_eq!(
         entries(&report, "faults", "sql"),
@@ -74,39 +74,39 @@ async fn what_check_prints_mends_a_server_as_it_stands() {
             "CREATE PUBLICATION \"untorn\" FOR ALL TABLES;",
         ]
     );
-    // One statement after the other, literally; some need a restart, as they say.
-    mend(&server, &report, "faults").await;
-    mend(&server, &report, "warnings").await;
+    // Run the statements verbatim, one by one. Some need a restart, as the report states.
+    run_fixes(&server, &report, "faults").await;
+    run_fixes(&server, &report, "warnings").await;
     server.restart().await;
 
-    let (code, report) = check(&folder);
+    let (code, report) = check(&dir);
     assert_eq!(code, 64, "{report}");
     let tables = entries(&report, "faults", "sql");
     assert_eq!(tables.len(), 6, "five tables cannot be read, and one hides its rows: {report}");
-    mend(&server, &report, "faults").await;
+    run_fixes(&server, &report, "faults").await;
     assert_eq!(entries(&report, "warnings", "sql").len(), 3, "three tables have no identity: {report}");
-    mend(&server, &report, "warnings").await;
+    run_fixes(&server, &report, "warnings").await;
     let session = server.connect().await;
     execute(&session, "BEGIN; INSERT INTO orders VALUES (1); PREPARE TRANSACTION 'it''s lost'").await;
 
-    let (code, report) = check(&folder);
+    let (code, report) = check(&dir);
     assert_eq!((code, entries(&report, "faults", "what")), (0, vec![]), "{report}");
     let warned = entries(&report, "warnings", "what").concat();
     assert!(warned.contains("prepared transaction \"it's lost\" of database \"postgres\""), "{report}");
-    mend(&server, &report, "warnings").await;
+    run_fixes(&server, &report, "warnings").await;
 
-    let (code, report) = check(&folder);
+    let (code, report) = check(&dir);
     assert_eq!((code, &report["ok"]), (0, &Value::Bool(true)));
     assert_eq!((entries(&report, "faults", "what"), entries(&report, "warnings", "what")), (vec![], vec![]), "clean");
-    let told = report["servers"][0].as_str().unwrap();
+    let summary = report["servers"][0].as_str().unwrap();
     assert!(
-        told.contains("publishes 5 tables: \"public\".\"orders\", ") && told.contains("does not exist yet"),
-        "{told}"
+        summary.contains("publishes 5 tables: \"public\".\"orders\", ") && summary.contains("does not exist yet"),
+        "{summary}"
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn slots_and_servers_that_are_not_what_they_should_be_are_named() {
+async fn misconfigured_slots_and_servers_are_reported() {
     let server = Postgres::start_with(&["max_slot_wal_keep_size=2MB", "min_wal_size=32MB", "max_wal_size=32MB"]).await;
     server.execute("CREATE TABLE t (id int PRIMARY KEY, body text); CREATE PUBLICATION untorn FOR ALL TABLES").await;
     server.execute("CREATE ROLE reader LOGIN REPLICATION; GRANT SELECT ON t TO reader").await;
@@ -126,7 +126,7 @@ async fn slots_and_servers_that_are_not_what_they_should_be_are_named() {
     execute(&other, &slot("shard_a", "pgoutput", true)).await;
     server.execute(&slot("shard_b", "pgoutput", false)).await;
     server.execute(&slot("shard_c", "pgoutput", true)).await;
-    // What the slot holds grows beyond what it may hold.
+    // Write WAL until the slot exceeds `max_slot_wal_keep_size`.
     while server.execute("SELECT wal_status FROM pg_replication_slots WHERE slot_name = 'shard_c'").await != ["lost"] {
         server
             .execute("SELECT pg_switch_wal(); CREATE TABLE IF NOT EXISTS noise (a int); INSERT INTO noise VALUES (1)")
@@ -137,11 +137,11 @@ async fn slots_and_servers_that_are_not_what_they_should_be_are_named() {
     let (code, report) = check(&configuration("", &tablets));
     assert_eq!(code, 64);
     let what = entries(&report, "faults", "what");
-    let of = |tablet: &str, fault: &str| {
-        assert!(what.iter().any(|what| what.starts_with(tablet) && what.contains(fault)), "{tablet} {fault}: {report}");
+    let assert_error = |tablet: &str, error: &str| {
+        assert!(what.iter().any(|what| what.starts_with(tablet) && what.contains(error)), "{tablet} {error}: {report}");
     };
-    of("shard-a", "slot \"shard_a\" belongs to database \"other\"");
-    of("shard-b", "slot \"shard_b\" was not created by untorn");
-    of("shard-c", "slot \"shard_c\" is lost");
+    assert_error("shard-a", "slot \"shard_a\" belongs to database \"other\"");
+    assert_error("shard-b", "slot \"shard_b\" was not created by untorn");
+    assert_error("shard-c", "slot \"shard_c\" is lost");
     assert!(entries(&report, "faults", "sql").contains(&"SELECT pg_drop_replication_slot('shard_c');".to_owned()));
 }

@@ -1,4 +1,4 @@
-//! `untorn check` looks at the data folder and the ports as `run` would, and changes nothing.
+//! `untorn check` examines the data directory and the ports as `run` would, and changes nothing.
 
 use crate::support::daemon::{Daemon, binary, free_port, source_of};
 use crate::support::postgres::{Postgres, as_server};
@@ -8,30 +8,30 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::time::{Duration, Instant, SystemTime};
 
-/// A configuration without a source, and how `check` judges it: its exit code, and what it says.
-fn check(mut command: Command, folder: &Path, data_dir: &Path, admin: u16) -> (i32, String) {
+/// Runs `check` on a configuration without a source, and returns its exit code and output.
+fn check(mut command: Command, dir: &Path, data_dir: &Path, admin: u16) -> (i32, String) {
     let metrics = free_port();
     let text = format!(
         "data_dir = {data_dir:?}\n[admin]\nlisten = \"127.0.0.1:{admin}\"\n[metrics]\nlisten = \"127.0.0.1:{metrics}\"\n"
     );
-    let file = folder.join("untorn.toml");
+    let file = dir.join("untorn.toml");
     std::fs::write(&file, text).unwrap();
-    said(&command.arg("check").arg("--config").arg(file).output().unwrap())
+    code_and_text(&command.arg("check").arg("--config").arg(file).output().unwrap())
 }
 
-fn said(output: &Output) -> (i32, String) {
+fn code_and_text(output: &Output) -> (i32, String) {
     let text = [&output.stderr[..], &output.stdout].concat();
     (output.status.code().unwrap(), String::from_utf8(text).unwrap())
 }
 
-/// Every file below a folder, with its length and when it was changed.
-fn files(folder: &Path) -> Vec<(String, u64, SystemTime)> {
-    let entries = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+/// Lists every file under a directory, with its length and modification time.
+fn files(dir: &Path) -> Vec<(String, u64, SystemTime)> {
+    let entries = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let mut found: Vec<_> = entries
         .flat_map(|path| {
-            let data = path.metadata().unwrap();
-            let below = if data.is_dir() { files(&path) } else { Vec::new() };
-            [vec![(path.display().to_string(), data.len(), data.modified().unwrap())], below].concat()
+            let metadata = path.metadata().unwrap();
+            let children = if metadata.is_dir() { files(&path) } else { Vec::new() };
+            [vec![(path.display().to_string(), metadata.len(), metadata.modified().unwrap())], children].concat()
         })
         .collect();
     found.sort();
@@ -39,66 +39,66 @@ fn files(folder: &Path) -> Vec<(String, u64, SystemTime)> {
 }
 
 #[test]
-fn a_folder_or_port_that_run_could_not_take_is_a_fault() {
-    let folder = tempfile::tempdir().unwrap();
-    let here = folder.path();
-    let (code, told) = check(binary(), here, &here.join("new/data"), free_port());
-    assert_eq!(code, 0, "{told}");
-    assert!(told.contains("source: ") && told.contains("nothing is replicated"), "{told}");
+fn a_directory_or_port_that_run_could_not_use_is_an_error() {
+    let dir = tempfile::tempdir().unwrap();
+    let here = dir.path();
+    let (code, output) = check(binary(), here, &here.join("new/data"), free_port());
+    assert_eq!(code, 0, "{output}");
+    assert!(output.contains("source: ") && output.contains("nothing is replicated"), "{output}");
     assert!(!here.join("new").exists(), "it only looks");
 
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     std::fs::write(here.join("file"), "").unwrap();
-    let (code, told) = check(binary(), here, &here.join("file"), taken.local_addr().unwrap().port());
-    assert_eq!(code, 64, "{told}");
-    let line = |key: &str, what: &str| told.lines().any(|line| line.starts_with(key) && line.contains(what));
-    assert!(line("data_dir: ", "is a file") && line("admin.listen: ", "in use"), "both at once: {told}");
+    let (code, output) = check(binary(), here, &here.join("file"), taken.local_addr().unwrap().port());
+    assert_eq!(code, 64, "{output}");
+    let line = |key: &str, what: &str| output.lines().any(|line| line.starts_with(key) && line.contains(what));
+    assert!(line("data_dir: ", "is a file") && line("admin.listen: ", "in use"), "both at once: {output}");
 
-    // Root may write everywhere, so it is looked at by somebody else.
-    let closed = here.join("closed");
-    std::fs::create_dir(&closed).unwrap();
-    for path in [here, &closed] {
+    // Root can write anywhere, so the check runs as another user.
+    let read_only = here.join("closed");
+    std::fs::create_dir(&read_only).unwrap();
+    for path in [here, &read_only] {
         std::fs::set_permissions(path, PermissionsExt::from_mode(0o555)).unwrap();
     }
     std::fs::set_permissions(here, PermissionsExt::from_mode(0o755)).unwrap();
     // A directory that is not there yet may be created by the user who runs untorn.
-    for (data, expected) in [(closed.join("data"), 0), (closed.clone(), 64)] {
-        let (code, told) = check(as_server(binary()), here, &data, free_port());
-        assert_eq!(code, expected, "{told}");
-        assert!(told.contains("data_dir: ") && told.contains("Permission denied"), "{told}");
+    for (data, expected) in [(read_only.join("data"), 0), (read_only.clone(), 64)] {
+        let (code, output) = check(as_server(binary()), here, &data, free_port());
+        assert_eq!(code, expected, "{output}");
+        assert!(output.contains("data_dir: ") && output.contains("Permission denied"), "{output}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_folder_of_another_configuration_is_a_fault_and_a_running_daemon_is_none() {
+async fn a_directory_of_another_configuration_is_an_error_but_a_running_daemon_is_not() {
     let mut daemon = Daemon::new("");
     daemon.start();
     daemon.until("it runs", || daemon.log().contains("untorn runs").then_some(())).await;
-    let (code, told) = said(&daemon.configured(&["check"]));
-    assert!(code == 0 && told.contains("untorn runs with this data folder"), "{told}");
-    let (code, told) = said(&daemon.beside("").configured(&["check"]));
-    assert!(code == 64 && told.contains("data_dir: ") && told.contains("is in use by untorn"), "{told}");
+    let (code, output) = code_and_text(&daemon.config_command(&["check"]));
+    assert!(code == 0 && output.contains("untorn runs with this data folder"), "{output}");
+    let (code, output) = code_and_text(&daemon.with_same_data_dir("").config_command(&["check"]));
+    assert!(code == 64 && output.contains("data_dir: ") && output.contains("is in use by untorn"), "{output}");
     assert!(daemon.terminate().success());
 
     let before = files(&daemon.data());
-    let (code, told) = said(&daemon.configured(&["check"]));
-    assert_eq!(code, 0, "{told}");
+    let (code, output) = code_and_text(&daemon.config_command(&["check"]));
+    assert_eq!(code, 0, "{output}");
     daemon.reconfigure("[replica]\ntablet_count = 2\n");
-    let (code, told) = said(&daemon.configured(&["check"]));
-    assert!(code == 64 && told.contains("replica: ") && told.contains("3 replica tablets"), "{told}");
+    let (code, output) = code_and_text(&daemon.config_command(&["check"]));
+    assert!(code == 64 && output.contains("replica: ") && output.contains("3 replica tablets"), "{output}");
     assert_eq!(files(&daemon.data()), before, "it only looks");
     daemon.start();
-    assert_eq!(daemon.ended().await.code(), Some(64), "run says the same");
+    assert_eq!(daemon.until_exit().await.code(), Some(64), "run says the same");
 
-    // The log's own head is not one any more.
+    // Corrupt the file that records the transaction log's head.
     std::fs::write(daemon.data().join("log/witness"), [7; 1024]).unwrap();
-    let (code, told) = said(&daemon.configured(&["check"]));
-    assert!(code == 64 && told.contains("data_dir: ") && told.contains("witness"), "{told}");
+    let (code, output) = code_and_text(&daemon.config_command(&["check"]));
+    assert!(code == 64 && output.contains("data_dir: ") && output.contains("witness"), "{output}");
 }
 
-/// Whoever starts untorn in a new folder is not told first to drop the slots of the one that is in use.
+/// A user who starts untorn in a new directory is first pointed to the existing one, and only then to dropping its slots.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slot_of_another_folder_is_left_to_it() {
+async fn a_slot_of_another_data_directory_is_left_alone() {
     let server = Postgres::start().await;
     server.execute("CREATE TABLE t (id int PRIMARY KEY); CREATE PUBLICATION untorn FOR ALL TABLES").await;
     let servers = [server];
@@ -108,24 +108,24 @@ async fn a_slot_of_another_folder_is_left_to_it() {
     assert!(first.terminate().success());
 
     let mut second = Daemon::new(&source_of(&servers));
-    let folder = second.data().display().to_string();
-    let leaves_it = |told: &str| {
-        let [elsewhere, drop] = ["start untorn where its data is", "untorn source drop"].map(|part| told.find(part));
-        told.contains(&folder) && elsewhere.is_some() && elsewhere < drop
+    let dir = second.data().display().to_string();
+    let advises_keeping = |output: &str| {
+        let [elsewhere, drop] = ["start untorn where its data is", "untorn source drop"].map(|part| output.find(part));
+        output.contains(&dir) && elsewhere.is_some() && elsewhere < drop
     };
-    let (code, told) = said(&second.configured(&["check", "--connect"]));
-    assert!(code == 64 && leaves_it(&told), "{told}");
+    let (code, output) = code_and_text(&second.config_command(&["check", "--connect"]));
+    assert!(code == 64 && advises_keeping(&output), "{output}");
     second.start();
-    let stopped = |status: &serde_json::Value| status["streams"][0]["cause"].as_str().is_some_and(leaves_it);
+    let stopped = |status: &serde_json::Value| status["streams"][0]["cause"].as_str().is_some_and(advises_keeping);
     second.until_status("it says whose the slot is", stopped).await;
 
-    let (code, told) = said(&first.configured(&["check", "--connect"]));
-    assert_eq!(code, 0, "its own slot: {told}");
+    let (code, output) = code_and_text(&first.config_command(&["check", "--connect"]));
+    assert_eq!(code, 0, "its own slot: {output}");
 }
 
-/// A table whose GRANT was forgotten: the status has the statement, and `retry` copies it at once.
+/// A table without its GRANT: the status includes the statement, and `retry` copies the table at once.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_forgotten_grant_is_told_and_tried_again_at_once() {
+async fn a_missing_grant_is_reported_and_retried_at_once() {
     let server = Postgres::start().await;
     server
         .execute(
@@ -142,26 +142,26 @@ async fn a_forgotten_grant_is_told_and_tried_again_at_once() {
         .execute("CREATE TABLE late (id int PRIMARY KEY); INSERT INTO late VALUES (7); ALTER PUBLICATION untorn ADD TABLE late")
         .await;
     let grant = "GRANT SELECT ON \"public\".\"late\" TO \"reader\";";
-    let says = |status: &serde_json::Value| {
+    let suggests_grant = |status: &serde_json::Value| {
         status["streams"][0]["copy"]["cause"].as_str().is_some_and(|cause| cause.contains(grant))
     };
-    let replication = &daemon.until_status("it says what to run", says).await["replication"];
+    let replication = &daemon.until_status("it says what to run", suggests_grant).await["replication"];
     assert_eq!(replication["headline"], "replication degraded: 1 of 1 stream cannot copy a table");
     assert_eq!(replication["troubles"][0]["sql"], grant);
     assert!(daemon.log().contains(&grant.replace('"', "\\\"")) || daemon.log().contains(grant), "{}", daemon.log());
 
     servers[0].execute(grant).await;
     let granted = Instant::now();
-    let (code, told) = said(&daemon.ask(&["retry"]));
-    assert!(code == 0 && told.contains("shard-a") && told.contains("public.late"), "{told}");
+    let (code, output) = code_and_text(&daemon.admin_command(&["retry"]));
+    assert!(code == 0 && output.contains("shard-a") && output.contains("public.late"), "{output}");
     daemon.until("its rows", || daemon.scan("public.late", "safe", "csv").ok().filter(|rows| rows == "7\n")).await;
     let took = granted.elapsed();
     assert!(took < Duration::from_secs(10), "without it, half a minute: {took:?}");
 }
 
-/// A new table beside a PostgreSQL replica, with every step forgotten.
+/// A new source table with a PostgreSQL replica, where every setup step was omitted.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_new_table_lacks_is_told_at_once_and_once_and_costs_no_slot() {
+async fn what_a_new_table_lacks_is_reported_promptly_and_once_and_costs_no_slot() {
     let (servers, replica) = ([Postgres::start().await, Postgres::start().await], Postgres::start().await);
     let table = "CREATE TABLE t (id int PRIMARY KEY)";
     replica.execute(table).await;
@@ -176,18 +176,18 @@ async fn what_a_new_table_lacks_is_told_at_once_and_once_and_costs_no_slot() {
     daemon.start();
     daemon.until_ready().await;
     servers[0].execute("CREATE TABLE late (id int PRIMARY KEY)").await;
-    let (_, told) = said(&daemon.configured(&["check", "--connect"]));
-    assert!(told.contains("GRANT SELECT ON") && told.contains("CREATE TABLE"), "{told}");
+    let (_, output) = code_and_text(&daemon.config_command(&["check", "--connect"]));
+    assert!(output.contains("GRANT SELECT ON") && output.contains("CREATE TABLE"), "{output}");
 
     servers[0].execute("GRANT SELECT ON late TO reader; INSERT INTO late VALUES (7)").await;
-    assert!(daemon.ask(&["retry"]).status.success());
-    let held = |status: &serde_json::Value| {
+    assert!(daemon.admin_command(&["retry"]).status.success());
+    let is_blocked = |status: &serde_json::Value| {
         status["streams"][0]["state"] == "stopped" && status["streams"][1]["state"] == "waiting"
     };
-    let status = daemon.until_status("both streams are held up", held).await;
+    let status = daemon.until_status("both streams are held up", is_blocked).await;
     let text = status["replication"]["troubles"][0]["text"].as_str().unwrap();
     assert!(text.starts_with("shard-a is stopped, shard-b is waiting: reports ("), "{status}");
 
-    let (code, told) = said(&daemon.configured(&["source", "drop"]));
-    assert!(code == 1 && told.contains("2 of 2 slots were not dropped"), "{told}");
+    let (code, output) = code_and_text(&daemon.config_command(&["source", "drop"]));
+    assert!(code == 1 && output.contains("2 of 2 slots were not dropped"), "{output}");
 }

@@ -1,11 +1,11 @@
-//! The built binary as scripts call it: exit codes, and what stands on which output.
+//! The binary as scripts use it: exit codes, and what goes to standard output and standard error.
 
-use super::support::daemon::{Daemon, at_home, binary};
+use super::support::daemon::{Daemon, isolate_in, binary};
 use std::process::{Command, Output};
 
 fn untorn(args: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_untorn"));
-    // Keys in the environment of whoever runs the tests are none of theirs.
+    // Configuration keys in the developer's environment must not affect the tests.
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("UNTORN")) {
         command.env_remove(name);
     }
@@ -30,27 +30,27 @@ fn usage_exits_2() {
 }
 
 #[test]
-fn a_configuration_with_faults_exits_64_and_tells_all() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("untorn.toml");
+fn an_invalid_configuration_exits_64_and_reports_all_errors() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("untorn.toml");
     std::fs::write(&file, "memory_budget = 5\n[log]\nkind = \"paper\"\n[admin]\nlisten = \"0.0.0.0:1\"\n").unwrap();
     let output = untorn(&["check", "--config", file.to_str().unwrap()]);
     assert_eq!(code(&output), 64);
     assert!(output.stdout.is_empty());
-    let told = text(&output.stderr);
+    let stderr = text(&output.stderr);
     for key in ["memory_budget: ", "data_dir: ", "log.kind: ", "admin.listen: "] {
-        assert!(told.lines().any(|line| line.starts_with(key)), "{key} in {told}");
+        assert!(stderr.lines().any(|line| line.starts_with(key)), "{key} in {stderr}");
     }
-    assert_eq!(told.lines().count(), 4, "{told}");
+    assert_eq!(stderr.lines().count(), 4, "{stderr}");
     assert_eq!(code(&untorn(&["check", "--config", "/nonexistent/untorn.toml"])), 64);
 }
 
 #[test]
 fn the_sample_configuration_is_good() {
     let sample = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/untorn.sample.toml");
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut command = binary();
-    at_home(command.args(["check", "--config", sample]), folder.path());
+    isolate_in(command.args(["check", "--config", sample]), dir.path());
     let output = command.output().unwrap();
     assert_eq!((code(&output), text(&output.stderr)), (0, ""));
     assert_eq!(
@@ -60,12 +60,12 @@ fn the_sample_configuration_is_good() {
 }
 
 #[test]
-fn the_program_brings_its_sample_its_manual_and_completions() {
-    let folder = tempfile::tempdir().unwrap();
+fn the_binary_includes_its_sample_its_manual_and_completions() {
+    let dir = tempfile::tempdir().unwrap();
     let sample = untorn(&["config"]).stdout;
-    std::fs::write(folder.path().join("untorn.toml"), sample).unwrap();
+    std::fs::write(dir.path().join("untorn.toml"), sample).unwrap();
     let mut check = binary();
-    at_home(check.arg("check").current_dir(folder.path()), folder.path());
+    isolate_in(check.arg("check").current_dir(dir.path()), dir.path());
     let checked = check.output().unwrap();
     assert_eq!((code(&checked), text(&checked.stderr)), (0, ""), "the file is found where it is usual");
     let manual = untorn(&["man"]).stdout;
@@ -82,23 +82,23 @@ fn the_program_brings_its_sample_its_manual_and_completions() {
 }
 
 #[test]
-fn servers_that_do_not_answer_are_faults_of_their_keys() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("untorn.toml");
+fn unreachable_servers_are_reported_under_their_keys() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("untorn.toml");
     let config = "data_dir = \"d\"\n[source]\nkind = \"cdc\"\n[[source.tablets]]\nname = \"a\"\nurl = \"http://127.0.0.1:1\"\n\
                   [replica]\nkind = \"grpc\"\n[[replica.tablets]]\nname = \"r0\"\nurl = \"http://127.0.0.1:1\"\n";
     std::fs::write(&file, config).unwrap();
     let check = |arguments: &[&str]| {
         let mut command = binary();
-        at_home(command.arg("check").args(arguments).arg("--config").arg(&file), folder.path());
+        isolate_in(command.arg("check").args(arguments).arg("--config").arg(&file), dir.path());
         command.output().unwrap()
     };
     assert_eq!(code(&check(&[])), 0);
     let output = check(&["--connect"]);
     assert_eq!(code(&output), 64);
-    let told = text(&output.stderr);
+    let stderr = text(&output.stderr);
     for key in ["source.tablets[0].url: ", "replica.tablets[0].url: "] {
-        assert!(told.lines().any(|line| line.starts_with(key) && line.contains("Connection refused")), "{told}");
+        assert!(stderr.lines().any(|line| line.starts_with(key) && line.contains("Connection refused")), "{stderr}");
     }
 }
 

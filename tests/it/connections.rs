@@ -1,6 +1,6 @@
-//! Connections as libpq makes them, to servers as people set them up.
+//! Connections behave like libpq's, against common server setups.
 
-use crate::support::daemon::{Daemon, at_home, source_of};
+use crate::support::daemon::{Daemon, isolate_in, source_of};
 use crate::support::postgres::{Postgres, execute};
 use crate::support::process::free_port;
 use std::fmt::Write;
@@ -11,29 +11,29 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use untorn::postgres::Target;
 
-/// How long anything may take before a test gives up: no property, only a bound.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The timeout of every wait. It only bounds the test and is not a property under test.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Both kinds of session, or what refuses one.
+/// Opens an SQL session and a replication session, and returns the first error.
 async fn connect(url: &str) -> Result<(), String> {
     let target = Target::parse("a", url, None)?;
     target.sql().await.map_err(|failure| failure.message)?;
-    target.replication(PATIENCE).await.map_err(|error| error.to_string())?;
+    target.replication(TIMEOUT).await.map_err(|error| error.to_string())?;
     Ok(())
 }
 
-/// A pooler in front of a server. Dropping it ends it.
+/// A PgBouncer in front of a server. It is killed on drop.
 struct Pooler {
     process: Child,
     port: u16,
-    _folder: TempDir,
+    _dir: TempDir,
 }
 
 impl Pooler {
     async fn start(server: &Postgres, mode: &str) -> Self {
-        let (folder, port) = (tempfile::tempdir().unwrap(), free_port());
-        std::fs::set_permissions(folder.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
-        let users = folder.path().join("users");
+        let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
+        std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
+        let users = dir.path().join("users");
         std::fs::write(&users, "\"postgres\" \"\"\n").unwrap();
         let text = format!(
             "[databases]\n* = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n\
@@ -42,18 +42,18 @@ impl Pooler {
             server.port(),
             users.display()
         );
-        let config = folder.path().join("pool.ini");
+        let config = dir.path().join("pool.ini");
         std::fs::write(&config, text).unwrap();
         // It refuses to run as root.
         let mut command = Command::new("setpriv");
         command.args(["--reuid", "nobody", "--regid", "nogroup", "--clear-groups", "pgbouncer"]);
-        if std::fs::metadata("/proc/self").map(|about| std::os::unix::fs::MetadataExt::uid(&about)).unwrap() != 0 {
+        if std::fs::metadata("/proc/self").map(|metadata| std::os::unix::fs::MetadataExt::uid(&metadata)).unwrap() != 0 {
             command = Command::new("pgbouncer");
         }
         let process = command.arg(&config).stderr(Stdio::null()).spawn();
         let process = process.expect("pgbouncer is not installed; run: apt-get install pgbouncer");
-        let pooler = Self { process, port, _folder: folder };
-        let deadline = Instant::now() + PATIENCE;
+        let pooler = Self { process, port, _dir: dir };
+        let deadline = Instant::now() + TIMEOUT;
         while tokio::net::TcpStream::connect(("127.0.0.1", port)).await.is_err() {
             assert!(Instant::now() < deadline, "the pooler does not start");
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -73,9 +73,9 @@ impl Drop for Pooler {
     }
 }
 
-/// What untorn sets in a session must not reach those who share it: their foreign keys and triggers would be off.
+/// untorn's session settings must not leak to a pooler's other clients: their foreign keys and triggers would be disabled.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pooler_that_gives_sessions_away_is_refused_by_name() {
+async fn a_pooler_that_shares_sessions_is_refused_with_an_explicit_error() {
     let source = [Postgres::start().await];
     let replica = Postgres::start().await;
     let tables = "CREATE TABLE events (id int PRIMARY KEY); CREATE PUBLICATION untorn FOR ALL TABLES";
@@ -88,15 +88,15 @@ async fn a_pooler_that_gives_sessions_away_is_refused_by_name() {
     for mode in ["transaction", "statement"] {
         let pooler = Pooler::start(&replica, mode).await;
         let mut daemon = Daemon::new(&into(&pooler).replace("shard_a", mode));
-        let checked = daemon.configured(&["check", "--connect"]);
-        let told = String::from_utf8_lossy(&checked.stderr);
-        assert!(!checked.status.success() && told.contains("connection pooler"), "{told}");
+        let checked = daemon.config_command(&["check", "--connect"]);
+        let stderr = String::from_utf8_lossy(&checked.stderr);
+        assert!(!checked.status.success() && stderr.contains("connection pooler"), "{stderr}");
         daemon.start();
         let named = |status: &serde_json::Value| status.to_string().contains("connection pooler");
         daemon.until_status("the pooler is named", named).await;
-        let (theirs, connection) = tokio_postgres::connect(&pooler.url(), tokio_postgres::NoTls).await.unwrap();
+        let (other_client, connection) = tokio_postgres::connect(&pooler.url(), tokio_postgres::NoTls).await.unwrap();
         tokio::spawn(connection);
-        let set = execute(&theirs, "SHOW session_replication_role").await;
+        let set = execute(&other_client, "SHOW session_replication_role").await;
         assert_eq!(set, ["origin"], "what untorn sets reaches others");
     }
     let pooler = Pooler::start(&replica, "session").await;
@@ -109,33 +109,33 @@ async fn a_pooler_that_gives_sessions_away_is_refused_by_name() {
     let error = connect(&source.url()).await.unwrap_err();
     assert!(error.contains("connection pooler"), "{error}");
     let target = Target::parse("a", &source.url(), None).unwrap();
-    for error in [target.session().await.err().unwrap(), target.replication(PATIENCE).await.err().unwrap()] {
+    for error in [target.session().await.err().unwrap(), target.replication(TIMEOUT).await.err().unwrap()] {
         assert!(error.to_string().contains("write its own address"), "{error}");
     }
 }
 
-/// What PostgreSQL's manual makes with openssl, in a folder of its own.
+/// Certificates created with openssl as in PostgreSQL's manual, in a temporary directory.
 struct Certificates(TempDir);
 
 impl Certificates {
     fn new() -> Self {
-        let made = Self(tempfile::tempdir().unwrap());
-        // A certificate that is its own authority.
-        made.openssl("req -new -x509 -days 3650 -nodes -out self.crt -keyout self.key -subj /CN=localhost");
-        made.openssl("req -new -x509 -days 3650 -nodes -out root.crt -keyout root.key -subj /CN=root");
-        made.openssl("req -new -nodes -out between.csr -keyout between.key -subj /CN=between");
-        std::fs::write(made.file("ca.cnf"), "basicConstraints = critical, CA:true\nkeyUsage = keyCertSign\n").unwrap();
-        made.openssl("x509 -req -in between.csr -days 3650 -extfile ca.cnf -CA root.crt -CAkey root.key -CAcreateserial -out between.crt");
-        // Without extensions it is of version 1.
-        for (name, common, by) in
+        let certs = Self(tempfile::tempdir().unwrap());
+        // A self-signed certificate.
+        certs.openssl("req -new -x509 -days 3650 -nodes -out self.crt -keyout self.key -subj /CN=localhost");
+        certs.openssl("req -new -x509 -days 3650 -nodes -out root.crt -keyout root.key -subj /CN=root");
+        certs.openssl("req -new -nodes -out between.csr -keyout between.key -subj /CN=between");
+        std::fs::write(certs.file("ca.cnf"), "basicConstraints = critical, CA:true\nkeyUsage = keyCertSign\n").unwrap();
+        certs.openssl("x509 -req -in between.csr -days 3650 -extfile ca.cnf -CA root.crt -CAkey root.key -CAcreateserial -out between.crt");
+        // Certificates without extensions are X.509 version 1.
+        for (name, common_name, issuer) in
             [("old", "localhost", "root"), ("below", "localhost", "between"), ("other", "db.example", "root")]
         {
-            made.openssl(&format!("req -new -nodes -out {name}.csr -keyout {name}.key -subj /CN={common}"));
-            made.openssl(&format!(
-                "x509 -req -in {name}.csr -days 3650 -CA {by}.crt -CAkey {by}.key -CAcreateserial -out {name}.crt"
+            certs.openssl(&format!("req -new -nodes -out {name}.csr -keyout {name}.key -subj /CN={common_name}"));
+            certs.openssl(&format!(
+                "x509 -req -in {name}.csr -days 3650 -CA {issuer}.crt -CAkey {issuer}.key -CAcreateserial -out {name}.crt"
             ));
         }
-        made
+        certs
     }
 
     fn file(&self, name: &str) -> PathBuf {
@@ -155,39 +155,39 @@ impl Certificates {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificates_that_libpq_trusts_are_trusted() {
-    let made = Certificates::new();
+    let certs = Certificates::new();
     let server = Postgres::start().await;
     let port = server.port();
-    let url = |host: &str, words: &str| format!("postgres://postgres@{host}:{port}/postgres?{words}");
-    let root = |name: &str| format!("&sslrootcert={}", made.file(name).display());
+    let url = |host: &str, params: &str| format!("postgres://postgres@{host}:{port}/postgres?{params}");
+    let root = |name: &str| format!("&sslrootcert={}", certs.file(name).display());
     for (chain, key, trusted) in [
         (&["self.crt"][..], "self.key", "self.crt"),
         (&["old.crt"], "old.key", "root.crt"),
         (&["below.crt", "between.crt"], "below.key", "root.crt"),
     ] {
-        server.offer_tls(&made.text(chain), &made.text(&[key])).await;
-        // The server takes it up in its own time.
-        let deadline = Instant::now() + PATIENCE;
+        server.offer_tls(&certs.text(chain), &certs.text(&[key])).await;
+        // The server reloads its certificate asynchronously.
+        let deadline = Instant::now() + TIMEOUT;
         while let Err(error) = connect(&url("localhost", &format!("sslmode=verify-full{}", root(trusted)))).await {
             assert!(Instant::now() < deadline, "{chain:?}: {error}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        for (host, words) in [
+        for (host, params) in [
             ("localhost", String::new()),
             ("localhost", "sslmode=require&channel_binding=require".to_owned()),
             ("127.0.0.1", format!("sslmode=verify-ca{}&ssl_max_protocol_version=TLSv1.2", root(trusted))),
         ] {
-            // Without a password there is no login that could be bound.
-            let connected = connect(&url(host, &words)).await;
-            assert_eq!(connected.is_ok(), !words.contains("channel_binding"), "{chain:?} {words}: {connected:?}");
+            // Channel binding requires password authentication.
+            let connected = connect(&url(host, &params)).await;
+            assert_eq!(connected.is_ok(), !params.contains("channel_binding"), "{chain:?} {params}: {connected:?}");
         }
-        let stranger = connect(&url("localhost", &format!("sslmode=verify-ca{}", root("other.crt")))).await;
-        assert!(stranger.is_err(), "{chain:?} leads to no such authority");
+        let wrong_ca = connect(&url("localhost", &format!("sslmode=verify-ca{}", root("other.crt")))).await;
+        assert!(wrong_ca.is_err(), "{chain:?} leads to no such authority");
         let name = connect(&url("127.0.0.1", &format!("sslmode=verify-full{}", root(trusted)))).await.unwrap_err();
         assert!(name.contains("not valid for name"), "{chain:?}: {name}");
     }
 
-    // A login with a password is bound to a certificate of version 1, too.
+    // Channel binding also works with a version 1 certificate.
     server.execute("CREATE ROLE reader LOGIN REPLICATION PASSWORD 'x y'").await;
     server.require_passwords().await;
     let bound = |password: &str| {
@@ -197,9 +197,9 @@ async fn certificates_that_libpq_trusts_are_trusted() {
     assert!(connect(&bound("xy")).await.unwrap_err().contains("password authentication failed"));
 }
 
-/// Replaces who is let in how, and waits until the server goes by it.
-async fn rules(server: &Postgres, rules: &str) {
-    let file = server.socket_folder().join("data/pg_hba.conf");
+/// Replaces `pg_hba.conf` and waits for the server to reload it.
+async fn set_hba_rules(server: &Postgres, rules: &str) {
+    let file = server.socket_dir().join("data/pg_hba.conf");
     std::fs::write(file, format!("local all postgres trust\nhost all postgres all trust\n{rules}")).unwrap();
     server.execute("SELECT pg_reload_conf()").await;
     tokio::time::sleep(Duration::from_millis(200)).await;
@@ -207,10 +207,10 @@ async fn rules(server: &Postgres, rules: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_login_is_found_where_libpq_finds_it() {
-    let made = Certificates::new();
+    let certs = Certificates::new();
     let server = Postgres::start().await;
     let standby = server.standby().await;
-    server.offer_tls(&made.text(&["self.crt"]), &made.text(&["self.key"])).await;
+    server.offer_tls(&certs.text(&["self.crt"]), &certs.text(&["self.key"])).await;
     let password = "a:b\\c ?#%/@&=+'\"é";
     server
         .execute(&format!(
@@ -219,13 +219,13 @@ async fn a_login_is_found_where_libpq_finds_it() {
             password.replace('\'', "''")
         ))
         .await;
-    let asked = "hostssl all plain all reject\nhost all plain all trust\nhostssl replication plain all reject\n\
+    let hba = "hostssl all plain all reject\nhost all plain all trust\nhostssl replication plain all reject\n\
                  host replication plain all trust\nlocal all all scram-sha-256\nhost all all all scram-sha-256\n\
                  host replication all all scram-sha-256\nlocal replication all scram-sha-256\n";
-    rules(&server, asked).await;
+    set_hba_rules(&server, hba).await;
     let port = server.port();
 
-    // Every character of a password, as a URL has it, and where it can stand as it is.
+    // The password once fully percent-encoded, and once encoded only where necessary.
     let encoded = password.bytes().fold(String::new(), |mut out, byte| {
         write!(out, "%{byte:02X}").unwrap();
         out
@@ -233,62 +233,62 @@ async fn a_login_is_found_where_libpq_finds_it() {
     connect(&format!("postgres://reader:{encoded}@127.0.0.1:{port}/postgres")).await.unwrap();
     connect(&format!("postgres://reader:a:b\\c ?#%25%2F%40&=+'\"é@127.0.0.1:{port}/postgres")).await.unwrap();
 
-    // `prefer` comes without TLS where the rules let in nobody who comes with it.
+    // `prefer` falls back to plaintext if `pg_hba.conf` rejects TLS connections.
     connect(&format!("postgres://plain@127.0.0.1:{port}/postgres")).await.unwrap();
     connect(&format!("postgres://plain@127.0.0.1:{port}/postgres?sslmode=allow")).await.unwrap();
     let error = connect(&format!("postgres://plain@127.0.0.1:{port}/postgres?sslmode=require")).await.unwrap_err();
     assert!(error.contains("pg_hba.conf"), "{error}");
 
-    // Of several hosts the primary, whatever the role has as its default.
+    // Among several hosts the primary is chosen, even if the role is read-only by default.
     let hosts = format!("127.0.0.1:{},127.0.0.1:{port}", standby.port());
     connect(&format!("postgres://plain@{hosts}/postgres?target_session_attrs=primary")).await.unwrap();
     let both = format!("127.0.0.1:{0},127.0.0.1:{0}", standby.port());
     let error = connect(&format!("postgres://postgres@{both}/postgres")).await.unwrap_err();
     assert!(error.contains("no host takes writes") && error.contains("a standby"), "{error}");
 
-    // A password file is asked for each host, and for a socket by its folder.
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("pass");
+    // The password file is searched for each host, and for a socket by its directory.
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("pass");
     let line = |host: &str| format!("{host}:{port}:*:reader:{}\n", password.replace('\\', "\\\\").replace(':', "\\:"));
-    let socket = server.socket_folder().to_str().unwrap().to_owned();
+    let socket = server.socket_dir().to_str().unwrap().to_owned();
     let write = |mode: u32| {
         std::fs::write(&file, line("127.0.0.1") + &line(&socket)).unwrap();
         std::fs::set_permissions(&file, std::fs::Permissions::from_mode(mode)).unwrap();
     };
     write(0o600);
-    let found = format!("passfile={}", file.display());
-    connect(&format!("postgres://reader@127.0.0.1:1,127.0.0.1:{port}/postgres?{found}")).await.unwrap();
-    connect(&format!("postgres://reader@/postgres?host={socket}&port={port}&{found}")).await.unwrap();
+    let passfile = format!("passfile={}", file.display());
+    connect(&format!("postgres://reader@127.0.0.1:1,127.0.0.1:{port}/postgres?{passfile}")).await.unwrap();
+    connect(&format!("postgres://reader@/postgres?host={socket}&port={port}&{passfile}")).await.unwrap();
     write(0o644);
-    let error = connect(&format!("postgres://reader@127.0.0.1:{port}/postgres?{found}")).await.unwrap_err();
+    let error = connect(&format!("postgres://reader@127.0.0.1:{port}/postgres?{passfile}")).await.unwrap_err();
     assert!(error.contains("chmod 600"), "{error}");
 
-    // The environment has the rest, and no part of the password is in what is said.
-    let services = folder.path().join("services");
+    // The environment supplies the other parameters, and the password never appears in the output.
+    let services = dir.path().join("services");
     std::fs::write(&services, format!("[shop]\nhost=127.0.0.1\nport={port}\ndbname=postgres\n")).unwrap();
     server.execute("CREATE PUBLICATION untorn").await;
     let checked = |password: &str| {
         let text = "data_dir = \"d\"\n[source]\nkind = \"postgres\"\n[[source.tablets]]\nname = \"a\"\n\
                     url = \"postgres://reader@/?service=shop\"\npublication = \"untorn\"\nslot = \"a\"\n";
-        let config = folder.path().join("untorn.toml");
+        let config = dir.path().join("untorn.toml");
         std::fs::write(&config, text).unwrap();
         check(&config, &services, password)
     };
-    let told = checked(password);
-    assert!(told.contains("no faults"), "{told}");
-    let told = checked("wr0ng");
-    assert!(told.contains("password authentication failed") && !told.contains("wr0ng"), "{told}");
+    let output = checked(password);
+    assert!(output.contains("no faults"), "{output}");
+    let output = checked("wr0ng");
+    assert!(output.contains("password authentication failed") && !output.contains("wr0ng"), "{output}");
 }
 
 fn check(config: &Path, services: &Path, password: &str) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_untorn"));
-    at_home(command.args(["check", "--connect", "--config"]).arg(config), config.parent().unwrap());
+    isolate_in(command.args(["check", "--connect", "--config"]).arg(config), config.parent().unwrap());
     command.env("PGSERVICEFILE", services).env("PGPASSWORD", password);
     let output = tokio::task::block_in_place(|| command.output().unwrap());
     String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
 }
 
-/// What a role or a database has as its default changes neither what a value's text means nor what is done.
+/// Role and database defaults affect neither the text format of values nor a session's behavior.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_default_reaches_a_session() {
     let server = Postgres::start().await;
@@ -325,15 +325,15 @@ async fn no_default_reaches_a_session() {
     let url = server.url("postgres").replace("postgres@", "strange@");
     let target = Target::parse("a", &url, None).unwrap();
     let (mut sql, mut source) = (target.sql().await.unwrap(), target.session().await.unwrap());
-    let mut replication = target.replication(PATIENCE).await.unwrap();
-    for (name, _, meant) in strange {
+    let mut replication = target.replication(TIMEOUT).await.unwrap();
+    for (name, _, expected) in strange {
         let show = format!("SHOW {name}");
-        assert_eq!(sql.text(&show).await.unwrap().as_deref(), Some(meant), "{name}");
+        assert_eq!(sql.text(&show).await.unwrap().as_deref(), Some(expected), "{name}");
         let streamed = replication.command(&show).await.unwrap();
-        let meant = if name == "lock_timeout" { "1min" } else { meant };
-        assert_eq!(streamed, [Some(meant.to_owned())], "{name}");
+        let expected = if name == "lock_timeout" { "1min" } else { expected };
+        assert_eq!(streamed, [Some(expected.to_owned())], "{name}");
     }
-    // A replica's triggers and indexes may need the role's path; what a source names is named in full.
+    // A replica's triggers and indexes may need the role's `search_path`. Names from a source are always schema-qualified.
     assert_eq!(sql.text("SHOW search_path").await.unwrap().as_deref(), Some("nowhere"));
     assert_eq!(source.text("SHOW search_path").await.unwrap().as_deref(), Some(""));
     assert_eq!(replication.command("SHOW search_path").await.unwrap(), [Some(String::new())]);

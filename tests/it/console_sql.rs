@@ -1,4 +1,4 @@
-//! The console's SQL beside PostgreSQL's: the same statements over the same rows.
+//! Compares the console's SQL with PostgreSQL's by running the same statements on the same rows.
 
 use crate::support::daemon::{Daemon, free_port, source_of};
 use crate::support::postgres::{Postgres, execute, program};
@@ -6,7 +6,7 @@ use std::process::Command;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
-/// A source, and a daemon that has its rows.
+/// A source server and a daemon that replicates it.
 struct Both {
     source: Postgres,
     daemon: Daemon,
@@ -14,8 +14,8 @@ struct Both {
 }
 
 async fn connect(port: u16) -> Client {
-    let words = format!("host=127.0.0.1 port={port} user=postgres dbname=postgres");
-    let (client, connection) = tokio_postgres::connect(&words, NoTls).await.unwrap();
+    let conninfo = format!("host=127.0.0.1 port={port} user=postgres dbname=postgres");
+    let (client, connection) = tokio_postgres::connect(&conninfo, NoTls).await.unwrap();
     tokio::spawn(connection);
     client
 }
@@ -43,8 +43,8 @@ impl Both {
         execute(&theirs, setting).await;
         execute(&ours, setting).await;
         let mut differences = Vec::new();
-        for statement in each_of(statements) {
-            let (expected, found) = (answer(&theirs, &statement).await, answer(&ours, &statement).await);
+        for statement in statements_of(statements) {
+            let (expected, found) = (result_lines(&theirs, &statement).await, result_lines(&ours, &statement).await);
             let first = (0..expected.len().max(found.len())).find(|line| expected.get(*line) != found.get(*line));
             differences.extend(first.map(|line| {
                 format!("{statement}\n  PostgreSQL: {:?}\n  untorn:     {:?}", expected.get(line), found.get(line))
@@ -54,11 +54,11 @@ impl Both {
     }
 }
 
-fn each_of(file: &str) -> Vec<String> {
+fn statements_of(file: &str) -> Vec<String> {
     file.lines().filter(|line| !line.starts_with("--")).map(str::to_owned).collect()
 }
 
-/// Whether it has `ORDER BY` outside of all parentheses.
+/// Whether the statement has `ORDER BY` outside all parentheses.
 fn is_ordered(statement: &str) -> bool {
     let is_outside = |before: &str| before.matches('(').count() == before.matches(')').count();
     statement.match_indices("ORDER BY").any(|(at, _)| is_outside(&statement[..at]))
@@ -72,13 +72,13 @@ async fn failure(client: &Client, statement: &str) -> String {
     client.simple_query(statement).await.map_or_else(|error| code(&error), |_| "none".into())
 }
 
-/// The types of the parameters, the columns, then the rows and their count; or the SQLSTATE.
-async fn answer(client: &Client, statement: &str) -> Vec<String> {
+/// Returns the parameter types, the columns, the rows and the row count, or else the SQLSTATE.
+async fn result_lines(client: &Client, statement: &str) -> Vec<String> {
     let prepared = match client.prepare(statement).await {
         Ok(prepared) => prepared,
         Err(error) => return vec![code(&error)],
     };
-    // The console calls the source's own types text.
+    // The console reports the source's user-defined types as `text`.
     let builtin = |ty: &Type| Type::from_oid(ty.oid()).unwrap_or(Type::TEXT);
     let columns: Vec<_> = prepared.columns().iter().map(|column| (column.name(), builtin(column.type_()))).collect();
     let description = format!("{:?} {columns:?}", prepared.params());
@@ -118,21 +118,21 @@ async fn queries_answer_as_postgresql_does_or_are_refused() {
         both.compare(&format!("SET TimeZone = '{zone}'"), include_str!("console_sql/zones.sql")).await;
     }
     let ours = connect(both.port).await;
-    for statement in each_of(include_str!("console_sql/refused.sql")) {
+    for statement in statements_of(include_str!("console_sql/refused.sql")) {
         assert_eq!(failure(&ours, &statement).await, "0A000", "{statement}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tools_see_the_catalogue_of_a_postgresql_server() {
+async fn tools_see_the_catalog_of_a_postgresql_server() {
     let both = Both::start().await;
     both.compare("SET search_path = public", include_str!("console_sql/catalog.sql")).await;
     both.source.execute("DROP PUBLICATION untorn").await;
     let same = ["\\d", "\\dt", "\\di", "\\d accounts", "\\d pairs", "\\d times", "\\d pairs_pkey"];
     assert_eq!(psql(both.port, &same), psql(both.source.port(), &same));
     let others = ["\\dn", "\\l", "\\dv untorn.*", "\\d untorn.streams", "\\d+ others", "\\dt+", "\\du", "\\df", "\\dx"];
-    let shown = psql(both.port, &others);
-    assert!(["local ", "UTF8", "streams", "mood", "int4range"].iter().all(|word| shown.contains(word)), "{shown}");
+    let output = psql(both.port, &others);
+    assert!(["local ", "UTF8", "streams", "mood", "int4range"].iter().all(|word| output.contains(word)), "{output}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -237,10 +237,10 @@ async fn a_query_that_never_ends_ends_with_its_statement() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_number_is_given_twice_whoever_is_killed() {
+async fn no_sequence_value_is_issued_twice_across_kills() {
     let (mut daemon, port) = console("", "").await;
     execute(&connect(port).await, "CREATE TABLE notes (id serial PRIMARY KEY)").await;
-    let mut given = std::collections::BTreeSet::new();
+    let mut issued = std::collections::BTreeSet::new();
     for _ in 0..3 {
         let writer = async || {
             let (client, mut ids) = (connect(port).await, Vec::new());
@@ -252,7 +252,7 @@ async fn no_number_is_given_twice_whoever_is_killed() {
             ids
         };
         let ids = futures::future::join_all([writer(), writer(), writer()]).await.concat();
-        assert!(ids.len() == 120 && ids.into_iter().all(|id| given.insert(id)));
+        assert!(ids.len() == 120 && ids.into_iter().all(|id| issued.insert(id)));
         daemon.kill();
         daemon.start();
         daemon.until_ready().await;

@@ -1,9 +1,9 @@
-//! The bytes of a log entry: a log that was written must be read by every later build.
+//! The encoding of a transaction log entry: every later build must be able to read an existing log.
 
 use std::fmt::Write;
 use untorn::coordinator::{
     ApplyingFact, CommitOrder, CopyState, Entry, Fact, Fence, InvolvedStream, Involvement, Item, MappedTablet, Outcome,
-    PublishedColumn, PublishedTable, ReleaseId, Report, TabletMap,
+    PublishedColumn, PublishedTable, JointCommitId, Report, TabletMap,
 };
 use untorn::record::{
     BranchId, Column, Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId,
@@ -25,7 +25,7 @@ fn source() -> SourceTransactionId {
     SourceTransactionId { incarnation: 4, ..SourceTransactionId::first(b"gid") }
 }
 
-/// One fact of every kind, and of every shape of its parts.
+/// Returns one fact of every kind, with every form of its fields.
 fn facts() -> Vec<Fact> {
     let listed = vec![
         InvolvedStream { stream: STREAM, records: Some(5) },
@@ -66,7 +66,7 @@ fn items() -> Vec<Item> {
     let table = || "public.t".to_owned();
     let published = PublishedColumn { number: 1, name: "id".into(), type_id: 20, filled: true };
     let fence = Fence { before: vec![(STREAM, at(46))], prepared: vec![], positions: vec![(STREAM, at(47))] };
-    let release = ReleaseId { epoch: Epoch(56), number: 57 };
+    let release = JointCommitId { epoch: Epoch(56), number: 57 };
     vec![
         Item::Opened { epoch: Epoch(20), owner: "owner".into(), clock_skew_micros: 500_000 },
         Item::Created { release: CommitOrder::CommonClock },
@@ -135,7 +135,7 @@ fn golden(name: &str) -> (std::path::PathBuf, Vec<u8>) {
 fn the_bytes_of_an_entry_stay() {
     let entry = Entry { epoch: Epoch(43), position: LogPosition(44), time: time(45), items: items() };
     let bytes = entry.encode().unwrap();
-    let (path, kept) = golden("entry-4.hex");
+    let (path, expected) = golden("entry-4.hex");
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         let mut hex = String::new();
         for line in bytes.chunks(40) {
@@ -145,8 +145,8 @@ fn the_bytes_of_an_entry_stay() {
         std::fs::write(path, &hex).unwrap();
         return;
     }
-    assert_eq!(bytes, kept, "the format changed: logs that were written cannot be read any more");
-    assert_eq!(Entry::decode(&kept).unwrap(), entry);
+    assert_eq!(bytes, expected, "the format changed: logs that were written cannot be read any more");
+    assert_eq!(Entry::decode(&expected).unwrap(), entry);
 }
 
 #[test]
@@ -155,9 +155,9 @@ fn damaged_bytes_are_refused_and_never_panic() {
     for cut in 0..bytes.len() {
         assert!(Entry::decode(&bytes[..cut]).is_err(), "cut at {cut}");
     }
-    for place in 0..bytes.len() {
+    for offset in 0..bytes.len() {
         let mut damaged = bytes.clone();
-        damaged[place] ^= 0x40;
-        assert!(Entry::decode(&damaged).is_err(), "byte {place}");
+        damaged[offset] ^= 0x40;
+        assert!(Entry::decode(&damaged).is_err(), "byte {offset}");
     }
 }

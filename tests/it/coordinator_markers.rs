@@ -1,5 +1,4 @@
-//! Random histories of marked transactions through the coordinator, against the definition: a transaction is decided exactly when
-//! everything has come that it needs, by its rows or its markers, directly or through others.
+//! Runs random histories of marked transactions through the coordinator and checks the definition: a transaction is decided exactly when all that it depends on has arrived, whether through its rows or its markers, directly or transitively.
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -12,11 +11,11 @@ use untorn::record::{BranchId, Epoch, HybridTime, Marker, OpId, ReplicaTabletId,
 const NAMES: [&str; 3] = ["a", "b", "c"];
 const NOW: HybridTime = HybridTime::from_micros(1);
 
-/// A local transaction. Its place in the history is its id and its position.
+/// A transaction on one source server. Its index in the history determines its ID and its position.
 #[derive(Default)]
 struct Local {
     stream: usize,
-    /// `None`: every earlier one of its stream.
+    /// The earlier transactions that wrote the same rows. `None` means all earlier ones of its stream.
     after: Option<Vec<usize>>,
     markers: Vec<Marker>,
     needs: BTreeSet<usize>,
@@ -51,22 +50,22 @@ impl Leader {
         Self(machine)
     }
 
-    fn report(&mut self, number: usize, local: &Local) {
-        let (stream, at) = (SourceTabletId(local.stream as u32), position(number));
+    fn report(&mut self, index: usize, local: &Local) {
+        let (stream, at) = (SourceTabletId(local.stream as u32), position(index));
         let after = match &local.after {
             Some(after) => after.iter().map(|earlier| BranchId { stream, opened: position(*earlier) }).collect(),
             None => vec![BranchId::every_earlier(stream)],
         };
         let (tablets, applying) = (vec![ReplicaTabletId(0)], Some(ApplyingFact { at, ..ApplyingFact::default() }));
         let mut facts =
-            vec![Fact::Branch { transaction: source(number), opened: at, records: 1, tablets, after, applying }];
+            vec![Fact::Branch { transaction: source(index), opened: at, records: 1, tablets, after, applying }];
         facts.extend(local.markers.iter().cloned().map(|marker| Fact::Marked {
-            transaction: source(number),
+            transaction: source(index),
             at,
             marker,
         }));
         let involved = Involvement::OnlyThisStream;
-        facts.push(Fact::Commit { transaction: source(number), branch: Some(at), at, time: NOW, involved });
+        facts.push(Fact::Commit { transaction: source(index), branch: Some(at), at, time: NOW, involved });
         let follows = self.0.state().streams[local.stream].checkpoint;
         self.0
             .handle_report(NOW, Report { stream, puller: Epoch(1), follows, upto: at, facts, ..Report::default() })
@@ -83,13 +82,13 @@ impl Leader {
 fn history(random: &mut SmallRng) -> Vec<Local> {
     let (rows, mut last_writer) = (random.random_range(1..12), BTreeMap::new());
     let mut all: Vec<Local> = Vec::new();
-    for number in 0..40 {
+    for index in 0..40 {
         let stream = random.random_range(0..NAMES.len());
         let written = (0..random.random_range(0..3)).map(|_| (stream, random.random_range(0..rows)));
-        let after = written.filter_map(|row| last_writer.insert(row, number)).filter(|earlier| *earlier != number);
+        let after = written.filter_map(|row| last_writer.insert(row, index)).filter(|earlier| *earlier != index);
         let after = Some(Vec::from_iter(after)).filter(|_| random.random_bool(0.95));
         let needs =
-            after.clone().unwrap_or_else(|| (0..number).filter(|earlier| all[*earlier].stream == stream).collect());
+            after.clone().unwrap_or_else(|| (0..index).filter(|earlier| all[*earlier].stream == stream).collect());
         all.push(Local { stream, after, markers: Vec::new(), needs: needs.into_iter().collect() });
     }
     for id in 0..random.random_range(1..16) {
@@ -104,7 +103,7 @@ fn history(random: &mut SmallRng) -> Vec<Local> {
     all
 }
 
-/// A transaction, and all that it needs.
+/// Returns a transaction and all that it transitively depends on.
 fn closure(history: &[Local], from: usize) -> BTreeSet<usize> {
     let (mut found, mut next) = (BTreeSet::from([from]), vec![from]);
     while let Some(local) = next.pop() {
@@ -119,20 +118,20 @@ fn a_transaction_waits_for_what_it_needs_and_for_nothing_else() {
         let random = &mut SmallRng::seed_from_u64(seed);
         let history = history(random);
         let closures = Vec::from_iter((0..history.len()).map(|local| closure(&history, local)));
-        let (mut leader, mut came) = (Leader::open(None), BTreeSet::new());
-        while came.len() < history.len() {
+        let (mut leader, mut arrived) = (Leader::open(None), BTreeSet::new());
+        while arrived.len() < history.len() {
             let stream = random.random_range(0..NAMES.len());
-            let Some(next) = (0..history.len()).find(|n| history[*n].stream == stream && came.insert(*n)) else {
+            let Some(next) = (0..history.len()).find(|n| history[*n].stream == stream && arrived.insert(*n)) else {
                 continue;
             };
             leader.report(next, &history[next]);
             if random.random_bool(0.05) {
                 leader = Leader::open(Some(&mut leader));
             }
-            for &local in &came {
+            for &local in &arrived {
                 assert_eq!(
                     leader.committed_at(local).is_some(),
-                    closures[local].is_subset(&came),
+                    closures[local].is_subset(&arrived),
                     "seed {seed}: {local}"
                 );
             }
@@ -150,21 +149,21 @@ fn a_transaction_waits_for_what_it_needs_and_for_nothing_else() {
     }
 }
 
-/// Walking the line for each of them would take minutes.
+/// Traversing the whole chain for each transaction would take minutes.
 #[test]
-fn a_long_line_behind_one_missing_part_is_decided_when_it_comes() {
-    const LINE: usize = 30_000;
+fn a_long_chain_waiting_for_one_part_is_decided_when_it_arrives() {
+    const CHAIN: usize = 30_000;
     let mut leader = Leader::open(None);
     let part = |id: usize, stream: usize, after: Vec<usize>| {
         let markers = vec![Marker::Part { id: id.to_string(), number: stream as u32 + 1, of: 2 }];
         Local { stream, after: Some(after), markers, ..Local::default() }
     };
     leader.report(0, &part(0, 0, Vec::new()));
-    for id in 1..LINE {
+    for id in 1..CHAIN {
         leader.report(2 * id - 1, &part(id, 1, Vec::new()));
         leader.report(2 * id, &part(id, 0, vec![2 * id - 2]));
     }
-    assert_eq!(leader.0.state().undecided.len(), 2 * LINE - 1);
-    leader.report(2 * LINE, &part(0, 1, Vec::new()));
+    assert_eq!(leader.0.state().undecided.len(), 2 * CHAIN - 1);
+    leader.report(2 * CHAIN, &part(0, 1, Vec::new()));
     assert_eq!(leader.0.state().undecided.len(), 0);
 }

@@ -1,6 +1,4 @@
-//! The coordinator against a naive model: random histories of a source, random interleavings of its streams, entries that
-//! become durable late, crashes with the last entries lost or kept, reports sent again. The model knows the whole history
-//! and compares pair by pair.
+//! Checks the coordinator against a naive model, with random source histories, random stream interleavings, entries that become durable late, crashes that lose or keep the last entries, and repeated reports. The model knows the complete history and compares transactions pairwise.
 
 use proptest::prelude::{ProptestConfig, Strategy, any, prop, proptest};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -22,37 +20,36 @@ fn micros(time: usize) -> HybridTime {
     HybridTime::from_micros(time as u64)
 }
 
-fn stream(number: usize) -> SourceTabletId {
-    SourceTabletId(number as u32)
+fn stream(index: usize) -> SourceTabletId {
+    SourceTabletId(index as u32)
 }
 
-/// One use of a source id: what really happened.
+/// The ground truth about one transaction, that is, one use of a source transaction ID.
 #[derive(Clone, Debug, Default)]
-struct Use {
+struct ModelTransaction {
     /// Its branches and the tablets that each wrote to.
     branches: BTreeMap<BranchId, BTreeSet<ReplicaTabletId>>,
-    /// When it was committed; none: aborted.
+    /// The commit time, or `None` if it aborted.
     committed: Option<HybridTime>,
-    /// Its first and last place in each stream (PREPARE or ordinary commit, and commit).
-    places: BTreeMap<usize, (usize, usize)>,
+    /// Its first and last position in each stream (PREPARE or ordinary commit, and commit).
+    spans: BTreeMap<usize, (usize, usize)>,
 }
 
-/// What the source did, and what each of its streams carries: the facts of each position, 1, 2, 3, …, and when each was
-/// written.
+/// What the source did and what each stream carries: for each position (1, 2, 3, …), the time it was written and its facts.
 #[derive(Clone, Debug)]
 struct History {
     commit_order: CommitOrder,
-    /// What was really written, before any slot was made.
+    /// What each server wrote, including what precedes its slot.
     servers: Vec<Vec<(usize, Vec<Fact>)>>,
-    /// Where each stream's slot starts; all of them stand at `begun`.
+    /// The start position of each stream's slot. All slots exist by `started_at`.
     starts: Vec<usize>,
-    begun: usize,
+    started_at: usize,
     streams: Vec<Vec<(usize, Vec<Fact>)>>,
-    uses: Vec<Use>,
+    transactions: Vec<ModelTransaction>,
     end: usize,
 }
 
-/// What a branch is like: drawn at random.
+/// The randomly generated description of one transaction.
 #[derive(Clone, Debug)]
 struct Plan {
     streams: Vec<bool>,
@@ -104,27 +101,27 @@ impl Plan {
     }
 }
 
-/// A source with a common clock: each stream carries its parts of the transactions in any order that its own rules allow.
+/// Generates the history of a source with a common clock. Each stream carries its records in any order that the protocol allows.
 fn common_clock(plans: &[Plan], streams: usize) -> History {
-    let mut uses = vec![Use::default(); plans.len()];
+    let mut transactions = vec![ModelTransaction::default(); plans.len()];
     let mut carried = vec![Vec::new(); streams];
-    for (number, carries) in carried.iter_mut().enumerate() {
-        // The pieces of each transaction in this stream, in order; the next one is drawn until none is left.
-        let mut left: Vec<VecDeque<&str>> = plans.iter().map(|plan| pieces(plan, number)).collect();
+    for (index, carries) in carried.iter_mut().enumerate() {
+        // Each transaction's remaining steps in this stream, in order. The next step is drawn at random until none is left.
+        let mut left: Vec<VecDeque<&str>> = plans.iter().map(|plan| steps(plan, index)).collect();
         let mut draw = 0;
         let mut opened: BTreeMap<usize, usize> = BTreeMap::new();
-        while left.iter().any(|pieces| !pieces.is_empty()) {
+        while left.iter().any(|queue| !queue.is_empty()) {
             let open: Vec<usize> = (0..plans.len()).filter(|t| !left[*t].is_empty()).collect();
             let chosen = open[plans[draw % plans.len()].draws[draw % 24] as usize % open.len()];
             draw += 1;
             let position = carries.len() + 1;
-            let piece = left[chosen].pop_front().unwrap_or_default();
-            let mut facts = vec![common_clock_fact(plans, chosen, piece, position, &mut opened)];
+            let step = left[chosen].pop_front().unwrap_or_default();
+            let mut facts = vec![common_clock_fact(plans, chosen, step, position, &mut opened)];
             if let Fact::Branch { opened, tablets, .. } = &facts[0] {
-                let branch = BranchId { stream: stream(number), opened: *opened };
-                uses[chosen].branches.entry(branch).or_default().extend(tablets);
+                let branch = BranchId { stream: stream(index), opened: *opened };
+                transactions[chosen].branches.entry(branch).or_default().extend(tablets);
             }
-            // Nothing below the first commit that is still to be spoken of will come.
+            // Safe time is just before the earliest commit that this stream has yet to carry.
             let undone = (0..plans.len()).filter(|t| !left[*t].is_empty() && plans[*t].commits).min();
             if draw.is_multiple_of(3) {
                 facts.push(Fact::SafeTime { time: undone.map_or(micros(10_000), |t| micros(100 + t).previous()) });
@@ -133,54 +130,54 @@ fn common_clock(plans: &[Plan], streams: usize) -> History {
         }
         carries.push((0, vec![Fact::SafeTime { time: micros(10_000) }]));
     }
-    for (number, plan) in plans.iter().enumerate() {
-        uses[number].committed = plan.commits.then(|| micros(100 + number));
+    for (index, plan) in plans.iter().enumerate() {
+        transactions[index].committed = plan.commits.then(|| micros(100 + index));
     }
     let starts = vec![0; streams];
     History {
         commit_order: CommitOrder::CommonClock,
         servers: carried.clone(),
         starts,
-        begun: 0,
+        started_at: 0,
         streams: carried,
-        uses,
+        transactions,
         end: 0,
     }
 }
 
-fn pieces(plan: &Plan, number: usize) -> VecDeque<&'static str> {
-    let mut pieces = VecDeque::new();
-    if plan.home == number {
-        pieces.push_back("created");
+fn steps(plan: &Plan, index: usize) -> VecDeque<&'static str> {
+    let mut queue = VecDeque::new();
+    if plan.home == index {
+        queue.push_back("created");
     }
-    if plan.involved().contains(&number) {
-        pieces.extend(["wrote", "wrote"]);
+    if plan.involved().contains(&index) {
+        queue.extend(["wrote", "wrote"]);
         if plan.commits {
-            pieces.push_back("applying");
+            queue.push_back("applying");
         }
         if plan.commits && plan.twice {
-            pieces.push_back("applying");
+            queue.push_back("applying");
         }
     }
-    if plan.home == number {
-        pieces.push_back(if plan.commits { "commit" } else { "aborted" });
+    if plan.home == index {
+        queue.push_back(if plan.commits { "commit" } else { "aborted" });
     } else if plan.commits && plan.twice {
-        pieces.push_back("commit");
+        queue.push_back("commit");
     }
-    pieces
+    queue
 }
 
 fn common_clock_fact(
     plans: &[Plan],
     chosen: usize,
-    piece: &str,
+    step: &str,
     position: usize,
     opened: &mut BTreeMap<usize, usize>,
 ) -> Fact {
     let plan = &plans[chosen];
     let transaction = SourceTransactionId::first(&[chosen as u8]);
     let all = plan.records * 2;
-    match piece {
+    match step {
         "created" => Fact::Created { transaction, at: at(position) },
         "aborted" => Fact::Aborted { transaction, branch: None, at: at(position) },
         "commit" => {
@@ -189,9 +186,9 @@ fn common_clock_fact(
             let involved = Involvement::Listed(involved.collect());
             Fact::Commit { transaction, branch: None, at: at(position), time: micros(100 + chosen), involved }
         }
-        piece => {
+        step => {
             let opened = at(*opened.entry(chosen).or_insert(position));
-            let applying = (piece == "applying").then(|| ApplyingFact {
+            let applying = (step == "applying").then(|| ApplyingFact {
                 at: at(position),
                 records: plan.counts.then_some(all),
                 ..ApplyingFact::default()
@@ -202,8 +199,7 @@ fn common_clock_fact(
     }
 }
 
-/// Several servers without a common clock: two-phase and ordinary commits, rollbacks, ids used again, in the order of
-/// real time. Whoever prepares everything does so before anything commits.
+/// Generates the history of several servers without a common clock, in real-time order: two-phase and ordinary commits, rollbacks, and reused IDs. A transaction prepares all its branches before it commits any.
 fn two_phase(plans: &[Plan], streams: usize, commit_order: CommitOrder) -> History {
     #[derive(Clone)]
     struct Running {
@@ -213,7 +209,7 @@ fn two_phase(plans: &[Plan], streams: usize, commit_order: CommitOrder) -> Histo
         opened: BTreeMap<usize, usize>,
     }
     let mut carried: Vec<Vec<(usize, Vec<Fact>)>> = vec![Vec::new(); streams];
-    let mut uses = vec![Use::default(); plans.len()];
+    let mut transactions = vec![ModelTransaction::default(); plans.len()];
     let mut waiting: VecDeque<usize> = (0..plans.len()).collect();
     let mut running: Vec<Running> = Vec::new();
     let (mut now, mut draw) = (0, 0);
@@ -234,7 +230,7 @@ fn two_phase(plans: &[Plan], streams: usize, commit_order: CommitOrder) -> Histo
         let one = &mut running[chosen];
         let plan = &plans[one.plan];
         let ordinary = plan.twice && plan.commits && plan.involved().len() == 1;
-        // An ordinary commit has an id of its own, a gid may be used again.
+        // An ordinary commit has a unique ID, but a gid may be reused.
         let name = if ordinary { [b'x', one.plan as u8] } else { [b'g', plan.name] };
         let transaction = SourceTransactionId::first(&name);
         let prepare = !one.prepares.is_empty();
@@ -246,19 +242,19 @@ fn two_phase(plans: &[Plan], streams: usize, commit_order: CommitOrder) -> Histo
             one.opened.insert(s, position);
             let applying = Some(ApplyingFact { at: at(position), prepared_at: micros(now), ..ApplyingFact::default() });
             let (records, tablets, opened) = (plan.records, plan.tablets(), at(position));
-            uses[one.plan].branches.insert(BranchId { stream: stream(s), opened }, tablets.iter().copied().collect());
-            uses[one.plan].places.insert(s, (position, position));
+            transactions[one.plan].branches.insert(BranchId { stream: stream(s), opened }, tablets.iter().copied().collect());
+            transactions[one.plan].spans.insert(s, (position, position));
             let transaction = transaction.clone();
             facts.push(Fact::Branch { transaction, opened, records, tablets, after: vec![], applying });
         }
         if !prepare || ordinary {
             one.ends.retain(|end| *end != s);
             let branch = one.opened.get(&s).map(|opened| at(*opened));
-            if let Some(place) = uses[one.plan].places.get_mut(&s) {
-                place.1 = position;
+            if let Some(span) = transactions[one.plan].spans.get_mut(&s) {
+                span.1 = position;
             }
             if plan.commits {
-                uses[one.plan].committed.get_or_insert(micros(now));
+                transactions[one.plan].committed.get_or_insert(micros(now));
                 let involved = if ordinary { Involvement::OnlyThisStream } else { Involvement::Discovered };
                 facts.push(Fact::Commit { transaction, branch, at: at(position), time: micros(now), involved });
             } else {
@@ -271,33 +267,32 @@ fn two_phase(plans: &[Plan], streams: usize, commit_order: CommitOrder) -> Histo
         }
     }
     let starts = vec![0; streams];
-    History { commit_order, servers: carried.clone(), starts, begun: 0, streams: carried, uses, end: now }
+    History { commit_order, servers: carried.clone(), starts, started_at: 0, streams: carried, transactions, end: now }
 }
 
-/// Slots that are made while the servers work: what ended at or below a slot's start is in the copy, and a branch that was
-/// prepared before it comes late, in the place of its COMMIT PREPARED.
+/// Models slots created while the servers are busy. What ended at or before a slot's start is in the copy, and a branch that was prepared before the start arrives late, at the position of its COMMIT PREPARED.
 fn with_slots(mut history: History, starts: &[u8]) -> History {
     for (s, start) in starts.iter().enumerate() {
         let start = *start as usize % (history.servers[s].len() + 1);
         history.starts[s] = start;
-        let begun = history.servers[s][..start].last().map_or(0, |(written, _)| *written);
-        history.begun = history.begun.max(begun);
+        let started_at = history.servers[s][..start].last().map_or(0, |(written, _)| *written);
+        history.started_at = history.started_at.max(started_at);
         for position in 1..=start {
             let facts = std::mem::take(&mut history.streams[s][position - 1].1);
             let Some(Fact::Branch { opened, .. }) = facts.first() else { continue };
             let before = BranchId { stream: stream(s), opened: *opened };
-            let Some(one) = history.uses.iter_mut().find(|one| one.branches.contains_key(&before)) else { continue };
+            let Some(one) = history.transactions.iter_mut().find(|one| one.branches.contains_key(&before)) else { continue };
             let tablets = one.branches.remove(&before).unwrap_or_default();
-            let end = one.places.get(&s).map_or(0, |(_, end)| *end);
-            one.places.remove(&s);
+            let end = one.spans.get(&s).map_or(0, |(_, end)| *end);
+            one.spans.remove(&s);
             if end > start {
                 let late = &mut history.streams[s][end - 1].1;
                 if one.committed.is_some() {
                     one.branches.insert(BranchId { stream: stream(s), opened: at(end) }, tablets);
-                    // It was really prepared before everything that the stream carries.
-                    one.places.insert(s, (0, end));
+                    // It was actually prepared before everything that the stream carries.
+                    one.spans.insert(s, (0, end));
                     late.insert(0, facts[0].clone());
-                    late.iter_mut().for_each(|fact| take_place(fact, at(end)));
+                    late.iter_mut().for_each(|fact| move_to(fact, at(end)));
                 } else {
                     late.clear();
                 }
@@ -307,7 +302,7 @@ fn with_slots(mut history: History, starts: &[u8]) -> History {
     history
 }
 
-fn take_place(fact: &mut Fact, end: OpId) {
+fn move_to(fact: &mut Fact, end: OpId) {
     match fact {
         Fact::Branch { opened, applying: Some(applying), .. } => (*opened, applying.at) = (end, end),
         Fact::Commit { branch, .. } => *branch = Some(end),
@@ -315,10 +310,10 @@ fn take_place(fact: &mut Fact, end: OpId) {
     }
 }
 
-/// The branches of a transaction that each tablet was told to commit.
+/// The branches of a transaction that each tablet was instructed to commit.
 type Parts = BTreeMap<ReplicaTabletId, BTreeSet<BranchId>>;
 
-/// The machine with the log under it and the puller of each stream.
+/// The coordinator with a simulated transaction log and a simulated puller for each stream.
 struct Run<'h> {
     history: &'h History,
     settings: Settings,
@@ -330,21 +325,21 @@ struct Run<'h> {
     checkpoints: Vec<usize>,
     promises: Vec<(usize, Promise<OpId>)>,
     acknowledged: Vec<usize>,
-    /// How far the source's history has gone.
+    /// The current time in the source's history.
     source_now: usize,
     round: Option<(LogPosition, usize)>,
     fence: Option<usize>,
     prepared: Vec<(SourceTabletId, Vec<SourceTransactionId>)>,
-    /// Asked whether they still run; answered when everything is delivered, when nothing does.
+    /// Pending queries about whether these transactions still run. They are answered after everything is delivered, when none does.
     running: Vec<(SourceTabletId, Vec<SourceTransactionId>)>,
     /// Microseconds that passed after the history's end.
     later: usize,
     commits: BTreeMap<TransactionId, (LogPosition, HybridTime, Parts)>,
     discarded: BTreeSet<(ReplicaTabletId, BranchId)>,
-    /// Where readers could begin first.
+    /// The log position of the first read point.
     readable_from: Option<LogPosition>,
     safe: Option<ReadPoint>,
-    safes: Vec<ReadPoint>,
+    safe_points: Vec<ReadPoint>,
 }
 
 impl<'h> Run<'h> {
@@ -363,7 +358,7 @@ impl<'h> Run<'h> {
             checkpoints: vec![0; count],
             promises: Vec::new(),
             acknowledged: vec![0; count],
-            source_now: history.begun,
+            source_now: history.started_at,
             round: None,
             fence: None,
             prepared: Vec::new(),
@@ -373,7 +368,7 @@ impl<'h> Run<'h> {
             discarded: BTreeSet::new(),
             readable_from: None,
             safe: None,
-            safes: Vec::new(),
+            safe_points: Vec::new(),
         };
         run.open();
         run
@@ -411,7 +406,7 @@ impl<'h> Run<'h> {
     }
 
     fn outputs(&mut self) {
-        // The log takes one entry at a time; what is said meanwhile gathers in the next.
+        // The log appends one entry at a time. Items produced in the meantime accumulate in the next entry.
         if self.pending.is_empty() {
             self.poll_entry();
         }
@@ -423,8 +418,8 @@ impl<'h> Run<'h> {
                         Work::TableSwitch { .. } | Work::Left { .. } | Work::Local(_) => {}
                         Work::Discard { branches } => self.discarded.extend(branches.iter().map(|b| (tablet, *b))),
                         Work::Commit { transaction, time, branches, tablets: _ } => {
-                            let told = (decided.position, time, BTreeMap::new());
-                            let (position, known, tablets) = self.commits.entry(transaction).or_insert(told);
+                            let initial = (decided.position, time, BTreeMap::new());
+                            let (position, known, tablets) = self.commits.entry(transaction).or_insert(initial);
                             assert_eq!((*position, *known), (decided.position, time), "{transaction} is torn");
                             let branches: BTreeSet<BranchId> = branches.into_iter().collect();
                             let before = tablets.entry(tablet).or_insert_with(|| branches.clone());
@@ -446,7 +441,7 @@ impl<'h> Run<'h> {
         }
         if let Some(safe) = safe {
             self.safe = Some(safe);
-            self.safes.push(safe);
+            self.safe_points.push(safe);
         }
         assert_eq!(invariants::all_broken(&self.machine), Vec::<String>::new());
     }
@@ -457,7 +452,7 @@ impl<'h> Run<'h> {
         }
     }
 
-    /// How many records a stream's server had written by then.
+    /// Returns how many records a stream's server had written by time `by`.
     fn written(&self, s: usize, by: usize) -> usize {
         self.history.servers[s].partition_point(|(written, _)| *written <= by)
     }
@@ -506,20 +501,20 @@ impl<'h> Run<'h> {
         }
     }
 
-    fn answer(&mut self, random: usize) {
+    fn answer_requests(&mut self, random: usize) {
         let (count, now) = (self.checkpoints.len(), self.source_now);
-        // Each server is asked at a moment of its own, between the question and now.
-        let moment = |asked: usize, s: usize| asked + (random >> s) % (now - asked + 1);
-        if let Some((begun_after, asked)) = self.round.take() {
-            let positions = (0..count).map(|s| (stream(s), at(self.written(s, moment(asked, s))))).collect();
+        // Each server is queried at its own point in time, between the request and now.
+        let time_since = |requested_at: usize, s: usize| requested_at + (random >> s) % (now - requested_at + 1);
+        if let Some((begun_after, requested_at)) = self.round.take() {
+            let positions = (0..count).map(|s| (stream(s), at(self.written(s, time_since(requested_at, s))))).collect();
             self.machine.handle_round(self.now(), begun_after, Some(positions));
         }
-        if let Some(asked) = self.fence.take() {
+        if let Some(requested_at) = self.fence.take() {
             let (mut before, mut positions, mut prepared) = (Vec::new(), Vec::new(), Vec::new());
-            let standing = (0..count).map(|s| moment(asked, s)).max().unwrap_or(asked);
+            let before_time = (0..count).map(|s| time_since(requested_at, s)).max().unwrap_or(requested_at);
             for s in 0..count {
-                let read = moment(standing, s);
-                before.push((stream(s), at(self.written(s, standing))));
+                let read = time_since(before_time, s);
+                before.push((stream(s), at(self.written(s, before_time))));
                 prepared.extend(self.prepared_on(s, read).into_iter().map(|gid| (stream(s), gid)));
                 positions.push((stream(s), at(self.written(s, now))));
             }
@@ -528,13 +523,13 @@ impl<'h> Run<'h> {
         for (stream, transactions) in std::mem::take(&mut self.prepared) {
             let s = stream.0 as usize;
             let still = self.prepared_on(s, now);
-            let gone = transactions.into_iter().filter(|gid| !still.contains(gid)).collect();
+            let finished = transactions.into_iter().filter(|gid| !still.contains(gid)).collect();
             let position = at(self.written(s, now));
-            self.machine.handle_fence_resolved(self.now(), stream, gone, position);
+            self.machine.handle_fence_resolved(self.now(), stream, finished, position);
         }
     }
 
-    /// Nothing runs any more, and every stream has carried everything.
+    /// Reports the queried transactions as not running. Called once every stream has delivered everything.
     fn not_running(&mut self) {
         for (stream, transactions) in std::mem::take(&mut self.running) {
             let s = stream.0 as usize;
@@ -553,7 +548,7 @@ impl<'h> Run<'h> {
         self.later += 20_000_000;
     }
 
-    /// What is prepared on a server at that moment.
+    /// Returns the transactions that are prepared on a server at time `by`.
     fn prepared_on(&self, s: usize, by: usize) -> Vec<SourceTransactionId> {
         let mut prepared = Vec::new();
         for fact in self.history.servers[s][..self.written(s, by)].iter().flat_map(|(_, facts)| facts) {
@@ -570,7 +565,7 @@ impl<'h> Run<'h> {
 
     fn applied(&mut self, tablet: u32) {
         let through = LogPosition(self.log.len() as u64);
-        self.machine.handle_applied(ReplicaTabletId(tablet), Applied { heard: through, applied: through });
+        self.machine.handle_applied(ReplicaTabletId(tablet), Applied { received: through, applied: through });
         self.machine.handle_tick(self.now());
     }
 
@@ -580,12 +575,12 @@ impl<'h> Run<'h> {
         match action {
             0..=4 => self.deliver(s, 1 + random / 8 % 4, random & 64 != 0),
             5 | 6 => self.source_now = (self.source_now + random % 60).min(self.history.end),
-            7 => self.answer(random),
+            7 => self.answer_requests(random),
             8 | 9 => self.flush(1 + random % 3),
             10 => self.applied(random as u32 % TABLETS),
             11 => self.machine.handle_tick(self.now()),
             _ => {
-                // The fate of the entries on their way: so many were kept.
+                // A crash: a random number of the in-flight entries survive.
                 self.flush(random % 3);
                 self.open();
             }
@@ -593,7 +588,7 @@ impl<'h> Run<'h> {
         self.outputs();
     }
 
-    /// Everything is delivered, made durable, applied and acknowledged.
+    /// Runs until everything is delivered, durable, applied and acknowledged.
     fn finish(&mut self) {
         self.source_now = self.history.end;
         for _ in 0..12 {
@@ -601,7 +596,7 @@ impl<'h> Run<'h> {
                 self.deliver(s, usize::MAX / 2, true);
                 self.outputs();
             }
-            self.answer(0);
+            self.answer_requests(0);
             self.outputs();
             self.not_running();
             self.flush(usize::MAX);
@@ -614,25 +609,25 @@ impl<'h> Run<'h> {
     }
 
     fn check(&self) {
-        let uses = &self.history.uses;
-        let whose = |branch: &BranchId| uses.iter().position(|one| one.branches.contains_key(branch));
+        let transactions = &self.history.transactions;
+        let owner_of = |branch: &BranchId| transactions.iter().position(|one| one.branches.contains_key(branch));
         let mut decided: BTreeMap<usize, (LogPosition, HybridTime)> = BTreeMap::new();
         for (transaction, (position, time, tablets)) in &self.commits {
             let mut parts: BTreeMap<BranchId, BTreeSet<ReplicaTabletId>> = BTreeMap::new();
             for (tablet, branches) in tablets {
                 branches.iter().for_each(|branch| assert!(parts.entry(*branch).or_default().insert(*tablet)));
             }
-            let number = parts.keys().next().and_then(whose).unwrap();
-            assert_eq!(parts, uses[number].branches, "{transaction} is not whole");
-            assert!(uses[number].committed.is_some(), "{transaction} was aborted at the source");
+            let number = parts.keys().next().and_then(owner_of).unwrap();
+            assert_eq!(parts, transactions[number].branches, "{transaction} is not whole");
+            assert!(transactions[number].committed.is_some(), "{transaction} was aborted at the source");
             assert!(decided.insert(number, (*position, *time)).is_none(), "{transaction} is applied twice");
         }
-        for (number, one) in uses.iter().enumerate().filter(|(_, one)| !one.branches.is_empty()) {
+        for (number, one) in transactions.iter().enumerate().filter(|(_, one)| !one.branches.is_empty()) {
             match one.committed {
                 Some(time) => {
-                    let (_, given) = decided.get(&number).unwrap_or_else(|| panic!("use {number} is not decided"));
+                    let (_, commit_time) = decided.get(&number).unwrap_or_else(|| panic!("use {number} is not decided"));
                     if self.history.commit_order == CommitOrder::CommonClock {
-                        assert_eq!(*given, time);
+                        assert_eq!(*commit_time, time);
                     }
                 }
                 None => {
@@ -644,12 +639,12 @@ impl<'h> Run<'h> {
             }
         }
         for (number, (position, _)) in &decided {
-            // One half of it may be in a copy: it is there when the first reader comes.
-            let before = uses[*number].committed.is_some_and(|committed| committed <= micros(self.history.begun));
-            let shown = self.history.commit_order == CommitOrder::CommonClock || Some(*position) <= self.readable_from;
-            assert!(!before || shown, "use {number} is not in the first cut");
+            // Half of the transaction may be in a copy, so it must be visible at the first read point.
+            let before = transactions[*number].committed.is_some_and(|committed| committed <= micros(self.history.started_at));
+            let is_visible = self.history.commit_order == CommitOrder::CommonClock || Some(*position) <= self.readable_from;
+            assert!(!before || is_visible, "use {number} is not in the first cut");
         }
-        for safe in &self.safes {
+        for safe in &self.safe_points {
             for (position, time) in decided.values() {
                 let below = *time <= safe.time;
                 assert!(!below || *position <= safe.position, "{time:?} was not there when {safe:?} was shown");
@@ -664,11 +659,11 @@ impl<'h> Run<'h> {
         self.check_recovery();
     }
 
-    /// T1 comes before T2 where, in some stream, T1's commit precedes T2's PREPARE or ordinary commit.
+    /// Checks that T1 is ordered before T2 if, in some stream, T1's commit precedes T2's PREPARE or ordinary commit.
     fn check_order(&self, decided: &BTreeMap<usize, (LogPosition, HybridTime)>) {
         for (first, before) in decided {
             for (second, after) in decided {
-                let (one, two) = (&self.history.uses[*first].places, &self.history.uses[*second].places);
+                let (one, two) = (&self.history.transactions[*first].spans, &self.history.transactions[*second].spans);
                 let precedes = one.iter().any(|(s, (_, end))| two.get(s).is_some_and(|(begin, _)| end < begin));
                 assert!(!precedes || before.1 < after.1, "use {first} precedes use {second}, and got a later time");
             }
@@ -678,7 +673,7 @@ impl<'h> Run<'h> {
         assert!(times.windows(2).all(|pair| pair[0].1 < pair[1].1), "times rise with the decisions");
     }
 
-    /// A fold of the whole log, and one from a snapshot taken anywhere, is the live state; every decision stands once.
+    /// Checks that replaying the log, from the start or from a snapshot, yields the live state, and that no transaction is decided twice.
     fn check_recovery(&self) {
         assert!(self.pending.is_empty());
         assert_eq!(replay(&self.settings, None, &self.log).state(), self.machine.state());
@@ -715,7 +710,7 @@ fn histories() -> impl Strategy<Value = History> {
     })
 }
 
-/// How many histories: `PROPTEST_CASES`, or as many as take a few seconds.
+/// Returns the number of histories: `PROPTEST_CASES`, or a default that takes a few seconds.
 fn cases() -> u32 {
     std::env::var("PROPTEST_CASES").ok().and_then(|cases| cases.parse().ok()).unwrap_or(500)
 }
@@ -724,7 +719,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: cases(), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn random_histories_arrive_whole_in_order_and_leave_nothing(
+    fn random_histories_commit_atomically_in_order_and_leave_nothing(
         history in histories(),
         steps in prop::collection::vec((0u8..13, any::<u16>()), 0..120),
     ) {

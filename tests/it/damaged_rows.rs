@@ -1,4 +1,4 @@
-//! `untorn verify`: no false alarm while money moves, and every damaged row by its name.
+//! `untorn verify` raises no false alarm under load, and identifies every damaged row.
 
 use crate::support::daemon::{Daemon, json_lines, source_of};
 use crate::support::postgres::{Postgres, execute};
@@ -35,7 +35,7 @@ async fn shop() -> Vec<Postgres> {
     shop
 }
 
-/// Moves money between the servers until told to stop, hot rows among them; adds, deletes and updates on the way.
+/// Runs two-phase inserts, updates and deletes on both servers, some on hot rows, until `stop` is set.
 async fn trade(urls: Vec<String>, stop: Arc<AtomicBool>) {
     let mut sessions = Vec::new();
     for url in urls {
@@ -67,38 +67,37 @@ async fn trade(urls: Vec<String>, stop: Arc<AtomicBool>) {
             execute(session, &format!("COMMIT PREPARED 'trade-{n}'")).await;
             execute(session, "UPDATE accounts SET note = 'hot ' || balance WHERE id % 100000 = 1").await;
         }
-        // What is verified grows with every round.
+        // Throttle the load, because every round adds rows to verify.
         tokio::time::sleep(Duration::from_millis(30)).await;
     }
 }
 
-/// The exit code and the report.
+/// Runs `untorn verify` and returns its exit code and JSON report.
 fn verify(daemon: &Daemon, arguments: &[&str]) -> (i32, Value) {
-    let output = daemon.ask(&[&["verify", "--format", "json"], arguments].concat());
+    let output = daemon.admin_command(&[&["verify", "--format", "json"], arguments].concat());
     let report = json_lines(&output).pop();
     (output.status.code().unwrap(), report.unwrap_or_else(|| panic!("{output:?}")))
 }
 
-/// Every difference as `kind column=value,…`, by table.
+/// Returns every difference as `kind column=value,…`, grouped by table.
 fn differences(report: &Value) -> BTreeMap<String, Vec<String>> {
     let mut all = BTreeMap::new();
     for table in report["tables"].as_array().unwrap() {
-        let told = table["differences"].as_array().unwrap().iter().map(|difference| {
+        let lines = table["differences"].as_array().unwrap().iter().map(|difference| {
             let key = difference["key"].as_array().unwrap().iter();
             let key: Vec<_> =
                 key.map(|key| format!("{}={}", key[0].as_str().unwrap(), key[1].as_str().unwrap())).collect();
             format!("{} {}", difference["kind"].as_str().unwrap(), key.join(","))
         });
-        let told: Vec<_> = told.collect();
-        if !told.is_empty() {
-            all.insert(table["table"].as_str().unwrap().to_owned(), told);
+        let lines: Vec<_> = lines.collect();
+        if !lines.is_empty() {
+            all.insert(table["table"].as_str().unwrap().to_owned(), lines);
         }
     }
     all
 }
 
-/// Changes rows of a server behind the replica's back: logical decoding skips a table that the catalog marks as the
-/// transient heap of a rewrite. untorn would notice a change of the publication, and copy the tables again.
+/// Changes a server's rows without replicating the change: logical decoding skips a table that the catalog marks as the transient heap of a rewrite. Changing the publication would not work, because untorn would notice and recopy the tables.
 pub(crate) async fn damage(server: &Postgres, sql: &str) {
     let tables = "relkind = 'r' AND relnamespace = 'public'::regnamespace";
     let mark = |with: &str| format!("UPDATE pg_class SET relrewrite = {with} WHERE {tables};");
@@ -115,7 +114,7 @@ async fn verify_names_damaged_rows_and_nothing_else_while_money_moves() {
     let urls: Vec<String> = shop.iter().map(|server| server.url("postgres")).collect();
     let trading = tokio::spawn(trade(urls, Arc::clone(&stop)));
 
-    // Under load there is no difference, again and again.
+    // Repeated runs under load find no difference.
     for _ in 0..3 {
         let (code, report) = verify(&daemon, &[]);
         assert_eq!((code, &report["equal"]), (0, &true.into()), "{report}");
@@ -162,9 +161,9 @@ async fn verify_names_damaged_rows_and_nothing_else_while_money_moves() {
     let changed = &report["tables"][1]["differences"][1];
     assert_eq!((&changed["columns"], &changed["servers"]), (&vec!["note"].into(), &vec!["shard-a"].into()));
 
-    // A run that was cut off goes on with the tables that were not found equal.
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("verified");
+    // An interrupted run resumes with the tables that were not found equal.
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("verified");
     let resume = ["--resume", file.to_str().unwrap()];
     let (code, first) = verify(&daemon, &[&resume[..], &["--table", "public.nothing"]].concat());
     assert_eq!(code, 0, "{first}");
@@ -178,7 +177,7 @@ async fn verify_names_damaged_rows_and_nothing_else_while_money_moves() {
 
     stop.store(true, Ordering::Relaxed);
     trading.await.unwrap();
-    // Two servers, one transaction, and only one of them has committed it: the replica shows all of it.
+    // Only one of the two servers has committed this transaction, but all of it is visible on the replica.
     for server in &shop {
         let sql = "BEGIN; UPDATE accounts SET balance = 5 WHERE id IN (700, 100700);
                    INSERT INTO events VALUES ('half', 0); PREPARE TRANSACTION 'half'";
@@ -194,14 +193,14 @@ async fn verify_names_damaged_rows_and_nothing_else_while_money_moves() {
     let unsettled = "what half, n 0: prepared transactions have not ended: \"half\" on shard-b";
     assert!(report["tables"][0]["unsettled"].as_array().unwrap().contains(&unsettled.into()), "{report}");
     shop[1].execute("COMMIT PREPARED 'half'").await;
-    let output = daemon.ask(&["verify", "--table", "public.accounts"]);
-    let told = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success() && told.ends_with("rows\nequal: 1 table\n"), "{output:?}");
-    // In the middle of a migration: one server has the column, and the other will.
+    let output = daemon.admin_command(&["verify", "--table", "public.accounts"]);
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && stdout.ends_with("rows\nequal: 1 table\n"), "{output:?}");
+    // In the middle of a migration: only one server has the new column so far.
     shop[0].execute("ALTER TABLE accounts ADD COLUMN later int; UPDATE accounts SET later = 1 WHERE id < 10").await;
     let (code, report) = verify(&daemon, &["--table", "public.accounts"]);
     assert_eq!((code, differences(&report).len()), (0, 0), "{report}");
-    let output = daemon.ask(&["verify", "--table", "public.none"]);
+    let output = daemon.admin_command(&["verify", "--table", "public.none"]);
     assert_eq!(output.status.code(), Some(1));
 }
 
@@ -218,7 +217,7 @@ async fn verify_reads_replica_tablets_of_other_processes() {
     let mut daemon = Daemon::new(&format!("{}[replica]\nkind = \"grpc\"\n{}", source_of(&shop), replica.concat()));
     daemon.start();
     daemon.until_ready().await;
-    // Nothing has happened since the copy, and nothing does.
+    // The source has been idle since the copy, and stays idle.
     let (code, report) = verify(&daemon, &[]);
     assert_eq!((code, &report["tables"][0]["replica_rows"]), (0, &20000.into()), "{report}");
     damage(&shop[0], "DELETE FROM t WHERE id = 777; INSERT INTO t VALUES (0, NULL);").await;

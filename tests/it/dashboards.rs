@@ -1,10 +1,9 @@
-//! Every panel of every dashboard answers what it is there for: a real Prometheus scrapes a real daemon, and each panel's
-//! value moves under the fault that it exists for. The same faults make alerts fire.
+//! Every dashboard panel shows what it is meant to: a real Prometheus scrapes a real daemon, and each panel's value changes under the injected fault that it should reveal. The same faults make alerts fire.
 //!
 //! `UNTORN_PICTURES=1` also draws the dashboards, as they looked during the faults, for the documentation.
 
-use crate::support::authority::{Authority, put};
-use crate::support::daemon::{Daemon, PATIENCE, free_port, source_of, source_tablet};
+use crate::support::authority::{TestCa, write_atomically};
+use crate::support::daemon::{Daemon, WAIT_TIMEOUT, free_port, source_of, source_tablet};
 use crate::support::postgres::Postgres;
 use crate::support::prometheus::{Prometheus, Sample};
 use regex::Regex;
@@ -20,7 +19,7 @@ fn chart() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("helm")
 }
 
-/// The dashboards' files.
+/// Returns the path and JSON of every dashboard.
 fn dashboards() -> Vec<(PathBuf, Value)> {
     let files = std::fs::read_dir(chart().join("dashboards")).unwrap().map(|entry| entry.unwrap().path());
     let mut files: Vec<_> = files.collect();
@@ -32,18 +31,19 @@ fn dashboards() -> Vec<(PathBuf, Value)> {
     files.into_iter().map(read).collect()
 }
 
-/// The alerts of the chart, with time run sixty times as fast: a minute is a second.
-fn hurried_alerts() -> String {
+/// Returns the chart's alerts with time sped up sixtyfold: a minute becomes a second.
+fn accelerated_alerts() -> String {
     let alerts = std::fs::read_to_string(chart().join("alerts.yaml")).unwrap();
     let alerts = Regex::new(r"\b(\d+)m\b").unwrap().replace_all(&alerts, "${1}s");
     alerts.replace("* 60", "* 1")
 }
 
-/// The panels' queries, by title, as Grafana would ask them with nothing chosen.
+/// The panels' queries by title, as Grafana would send them with no filter selected.
 struct Panels<'a> {
     prometheus: &'a Prometheus,
     queries: BTreeMap<String, Vec<String>>,
-    shown: BTreeMap<String, BTreeSet<String>>,
+    /// The situations in which each panel was checked.
+    checked_in: BTreeMap<String, BTreeSet<String>>,
 }
 
 impl<'a> Panels<'a> {
@@ -61,47 +61,47 @@ impl<'a> Panels<'a> {
                 assert!(twice.is_none(), "{}: two panels are called {title:?}", path.display());
             }
         }
-        Self { prometheus, queries, shown: BTreeMap::new() }
+        Self { prometheus, queries, checked_in: BTreeMap::new() }
     }
 
-    /// Waits until a panel shows what it should `when` this is so.
-    async fn show(&mut self, when: &str, title: &str, wanted: impl Fn(&[Sample]) -> bool) {
+    /// Waits until a panel's samples satisfy `predicate`. `when` names the situation.
+    async fn until_shows(&mut self, when: &str, title: &str, predicate: impl Fn(&[Sample]) -> bool) {
         let queries = self.queries.get(title).unwrap_or_else(|| panic!("no panel is called {title:?}"));
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             let samples: Vec<_> = queries.iter().flat_map(|query| self.prometheus.query(query)).collect();
-            if wanted(&samples) {
+            if predicate(&samples) {
                 break;
             }
             assert!(Instant::now() < deadline, "{when}, {title:?} shows {samples:#?}");
             tokio::time::sleep(Duration::from_millis(250)).await;
         }
-        self.shown.entry(title.to_owned()).or_default().insert(when.to_owned());
+        self.checked_in.entry(title.to_owned()).or_default().insert(when.to_owned());
     }
 
-    /// Waits until the highest value of each panel is above this.
-    async fn rise(&mut self, when: &str, panels: &[(&str, f64)]) {
+    /// Waits until each panel's highest value exceeds its threshold.
+    async fn until_above(&mut self, when: &str, panels: &[(&str, f64)]) {
         for (title, above) in panels {
-            self.show(when, title, |samples| highest(samples) > *above).await;
+            self.until_shows(when, title, |samples| highest(samples) > *above).await;
         }
     }
 
-    /// Waits until no value of each panel is above this.
-    async fn rest(&mut self, when: &str, panels: &[(&str, f64)]) {
+    /// Waits until no value of any of the panels exceeds its threshold.
+    async fn until_at_most(&mut self, when: &str, panels: &[(&str, f64)]) {
         for (title, below) in panels {
-            self.show(when, title, |samples| highest(samples) <= *below).await;
+            self.until_shows(when, title, |samples| highest(samples) <= *below).await;
         }
     }
 
-    /// Fails when a panel was not seen both at rest and moved.
-    fn all_moved(&self) {
-        let still = self.queries.keys().filter(|title| self.shown.get(*title).is_none_or(|shown| shown.len() < 2));
-        let still: Vec<_> = still.collect();
-        assert!(still.is_empty(), "nothing here moves these panels: {still:?}");
+    /// Asserts that every panel was checked in at least two situations, so that it is known to change.
+    fn assert_all_changed(&self) {
+        let unchanged = self.queries.keys().filter(|title| self.checked_in.get(*title).is_none_or(|situations| situations.len() < 2));
+        let unchanged: Vec<_> = unchanged.collect();
+        assert!(unchanged.is_empty(), "nothing here moves these panels: {unchanged:?}");
     }
 }
 
-/// The highest value; 0 where there is none.
+/// Returns the highest value, or 0 if there is none.
 fn highest(samples: &[Sample]) -> f64 {
     samples.iter().map(|sample| sample.value).filter(|value| !value.is_nan()).fold(0.0, f64::max)
 }
@@ -111,7 +111,7 @@ fn of_stream(samples: &[Sample], stream: &str) -> Option<f64> {
     found.map(|sample| sample.value)
 }
 
-/// A transaction over all servers, by two-phase commit. Each key is one server's own.
+/// Commits one two-phase transaction across all servers. Each server writes a different key.
 async fn load(servers: &[Postgres], id: u32) {
     for (shard, server) in servers.iter().enumerate() {
         let key = id * 10 + u32::try_from(shard).unwrap();
@@ -123,7 +123,7 @@ async fn load(servers: &[Postgres], id: u32) {
     }
 }
 
-/// Writes so many MiB of WAL that nobody wants.
+/// Writes this many MiB of WAL that is not replicated.
 async fn fill_wal(server: &Postgres, mebibytes: u32) {
     let message = "SELECT pg_logical_emit_message(false, 'x', repeat('x', 1 << 20))";
     server.execute(&format!("{message} FROM generate_series(1, {mebibytes}); SELECT pg_switch_wal()")).await;
@@ -138,12 +138,12 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
         let early = format!("INSERT INTO t SELECT i, 'early' FROM generate_series({first}, {}) i", first + 2000);
         server.execute(&early).await;
     }
-    // A transaction manager died: its branch keeps the slot of one server from being created.
+    // A transaction manager died: its prepared branch blocks slot creation on one server.
     b.execute("BEGIN; INSERT INTO t VALUES (7, 'orphan'); PREPARE TRANSACTION 'orphan'").await;
     let (tablet, port) = Daemon::tablets(&["r0"]);
-    let (keys, authority) = (tempfile::tempdir().unwrap(), Authority::new());
-    put(&keys.path().join("ca.crt"), &authority.pem);
-    authority.give(keys.path(), "leader", &["127.0.0.1"], 2999);
+    let (keys, ca) = (tempfile::tempdir().unwrap(), TestCa::new());
+    write_atomically(&keys.path().join("ca.crt"), &ca.pem);
+    ca.issue(keys.path(), "leader", &["127.0.0.1"], 2999);
     let file = |name: &str| keys.path().join(name);
     let leader = format!(
         "[leader]\nlisten = \"127.0.0.1:{}\"\n[leader.tls]\ncert = {:?}\nkey = {:?}\nclient_ca = {:?}\n\
@@ -159,35 +159,35 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
         source_of(&servers)
     );
     let mut daemon = Daemon::new(&format!("{replica}{leader}"));
-    let prometheus = Prometheus::start(&[daemon.metrics_port()], &hurried_alerts()).await;
-    let begun = SystemTime::now();
+    let prometheus = Prometheus::start(&[daemon.metrics_port()], &accelerated_alerts()).await;
+    let started_at = SystemTime::now();
     let mut panels = Panels::new(&prometheus);
 
     let when = "before there is a daemon";
-    panels.rest(when, &[("Ownership of the log", 0.0)]).await;
+    panels.until_at_most(when, &[("Ownership of the log", 0.0)]).await;
     prometheus.until_fires("UntornAbsent").await;
     daemon.start();
 
     let when = "before the first safe point";
-    panels.show(when, "Ready", |samples| samples.iter().any(|sample| sample.value == 0.0)).await;
-    panels.show(when, "State", |samples| of_stream(samples, "shard-b") == Some(3.0)).await;
+    panels.until_shows(when, "Ready", |samples| samples.iter().any(|sample| sample.value == 0.0)).await;
+    panels.until_shows(when, "State", |samples| of_stream(samples, "shard-b") == Some(3.0)).await;
     b.execute("ROLLBACK PREPARED 'orphan'").await;
-    panels.rise("while it copies", &[("Initial copy", 10.0)]).await;
+    panels.until_above("while it copies", &[("Initial copy", 10.0)]).await;
     daemon.until_ready().await;
 
     let when = "at rest";
-    panels.show(when, "Ready", |samples| samples.iter().all(|sample| sample.value == 1.0)).await;
-    panels.show(when, "State", |samples| of_stream(samples, "shard-b") == Some(1.0)).await;
-    panels.show(when, "Certificates expire in", |samples| samples.iter().any(|sample| sample.value > 1e6)).await;
-    panels.show(when, "Opened again", |samples| of_stream(samples, "shard-a") == Some(0.0)).await;
+    panels.until_shows(when, "Ready", |samples| samples.iter().all(|sample| sample.value == 1.0)).await;
+    panels.until_shows(when, "State", |samples| of_stream(samples, "shard-b") == Some(1.0)).await;
+    panels.until_shows(when, "Certificates expire in", |samples| samples.iter().any(|sample| sample.value > 1e6)).await;
+    panels.until_shows(when, "Opened again", |samples| of_stream(samples, "shard-a") == Some(0.0)).await;
     panels
-        .show(when, "WAL left until the slot is lost", |samples| {
+        .until_shows(when, "WAL left until the slot is lost", |samples| {
             of_stream(samples, "shard-b").is_some_and(|left| left > 490e6)
         })
         .await;
-    panels.show(when, "The slot is lost in", |samples| samples.iter().all(|sample| sample.value > 20e3)).await;
+    panels.until_shows(when, "The slot is lost in", |samples| samples.iter().all(|sample| sample.value > 20e3)).await;
     panels
-        .rest(
+        .until_at_most(
             when,
             &[
                 ("Safe time behind", 3.0),
@@ -219,17 +219,17 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
         )
         .await;
     let epoch = highest(&prometheus.query("untorn_owner_epoch"));
-    panels.show(when, "Ownership of the log", |samples| highest(samples) == epoch).await;
+    panels.until_shows(when, "Ownership of the log", |samples| highest(samples) == epoch).await;
     assert_eq!(prometheus.firing(), BTreeSet::new(), "an alert fires at rest");
 
     let when = "when nobody renewed a certificate";
-    authority.give(keys.path(), "leader", &["127.0.0.1"], 2020);
-    panels.show(when, "Certificates expire in", |samples| samples.iter().any(|sample| sample.value < 0.0)).await;
+    ca.issue(keys.path(), "leader", &["127.0.0.1"], 2020);
+    panels.until_shows(when, "Certificates expire in", |samples| samples.iter().any(|sample| sample.value < 0.0)).await;
     prometheus.until_fires("UntornCertificateExpiring").await;
-    authority.give(keys.path(), "leader", &["127.0.0.1"], 2999);
+    ca.issue(keys.path(), "leader", &["127.0.0.1"], 2999);
 
     let when = "under load";
-    // The rates are of the last seconds: the load goes on until every panel was looked at.
+    // The rates cover the last few seconds, so the load continues until every panel has been checked.
     let done = Cell::new(false);
     let writes = async {
         let mut id = 100_000;
@@ -238,9 +238,9 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
             id += 1;
         }
     };
-    let looks = async {
+    let checks = async {
         panels
-            .rise(
+            .until_above(
                 when,
                 &[
                     ("Transactions made visible or discarded", 0.1),
@@ -257,22 +257,22 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
             .await;
         done.set(true);
     };
-    tokio::join!(writes, looks);
+    tokio::join!(writes, checks);
 
     let when = "while a transaction manager is away";
     a.execute("BEGIN; INSERT INTO t VALUES (5000, 'held'); PREPARE TRANSACTION 'held'").await;
     daemon.until_waits_for("held", "commit", Some("shard-a")).await;
-    panels.rise(when, &[("Oldest prepared transaction at the source", 3.0)]).await;
+    panels.until_above(when, &[("Oldest prepared transaction at the source", 3.0)]).await;
     prometheus.until_fires("UntornPreparedOrphan").await;
 
     let when = "while a server is silent";
     b.signal_walsender("shard_b", "STOP").await;
     b.execute("INSERT INTO t VALUES (5001, 'unheard')").await;
     a.execute("COMMIT PREPARED 'held'").await;
-    panels.show(when, "Held by", |samples| of_stream(samples, "shard-b") == Some(1.0)).await;
+    panels.until_shows(when, "Held by", |samples| of_stream(samples, "shard-b") == Some(1.0)).await;
     fill_wal(b, 80).await;
     panels
-        .rise(
+        .until_above(
             when,
             &[
                 ("Safe time behind", 4.0),
@@ -289,11 +289,11 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
         )
         .await;
     panels
-        .show(when, "WAL left until the slot is lost", |samples| {
+        .until_shows(when, "WAL left until the slot is lost", |samples| {
             of_stream(samples, "shard-b").is_some_and(|left| left < 480e6)
         })
         .await;
-    panels.show(when, "The slot is lost in", |samples| samples.iter().any(|sample| sample.value < 20e3)).await;
+    panels.until_shows(when, "The slot is lost in", |samples| samples.iter().any(|sample| sample.value < 20e3)).await;
     fill_wal(b, 80).await;
     for alert in
         ["UntornSourceWalRunningOut", "UntornSafeTimeStuck", "UntornLagGrowing", "UntornProvisionalRecordsAgeing"]
@@ -301,46 +301,45 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
         prometheus.until_fires(alert).await;
     }
     b.signal_walsender("shard_b", "CONT").await;
-    daemon.until_over("held").await;
+    daemon.until_finished("held").await;
 
     let when = "while a tablet hangs";
     tablet.signal("STOP");
-    // Many transactions: a batch ends with one of them, and what it took of the budget is given back when it is durable.
+    // Use many transactions: a batch ends at a transaction boundary, and its memory returns to the budget once it is durable.
     let insert = "INSERT INTO t SELECT i, string_agg(md5(i::text || j), '') FROM generate_series(1, 300) j";
     a.execute(&format!("DO $$ BEGIN FOR i IN 10000..10600 LOOP {insert}; COMMIT; END LOOP; END $$")).await;
-    panels.rise(when, &[("Memory budget in use", 0.01), ("In work", 1e5)]).await;
+    panels.until_above(when, &[("Memory budget in use", 0.01), ("In work", 1e5)]).await;
     tablet.signal("CONT");
-    panels.rest("when it goes on", &[("Memory budget in use", 0.0), ("In work", 0.0)]).await;
+    panels.until_at_most("when it goes on", &[("Memory budget in use", 0.0), ("In work", 0.0)]).await;
 
     let [mut a, b] = servers;
     a.stop();
     a.start_server().await;
     let opened_again = |samples: &[Sample]| of_stream(samples, "shard-a").is_some_and(|times| times > 0.5);
-    panels.show("when a server was restarted", "Opened again", opened_again).await;
+    panels.until_shows("when a server was restarted", "Opened again", opened_again).await;
     b.execute("DROP PUBLICATION untorn; INSERT INTO t VALUES (9000, 'unpublished')").await;
     let when = "when somebody must mend a stream";
-    panels.rise(when, &[("Streams stopped", 0.5)]).await;
-    panels.show(when, "State", |samples| of_stream(samples, "shard-b") == Some(4.0)).await;
+    panels.until_above(when, &[("Streams stopped", 0.5)]).await;
+    panels.until_shows(when, "State", |samples| of_stream(samples, "shard-b") == Some(4.0)).await;
     prometheus.until_fires("UntornStreamStopped").await;
 
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while !prometheus.firing().contains("UntornLogContended") {
         assert!(Instant::now() < deadline, "UntornLogContended never fires");
         let owner = highest(&prometheus.query("untorn_owner_epoch"));
         daemon.kill();
         daemon.start();
-        panels.show("after a crash", "Ownership of the log", |samples| highest(samples) > owner).await;
+        panels.until_shows("after a crash", "Ownership of the log", |samples| highest(samples) > owner).await;
     }
-    panels.all_moved();
+    panels.assert_all_changed();
     if std::env::var_os("UNTORN_PICTURES").is_some() {
-        draw(&prometheus, begun);
+        draw(&prometheus, started_at);
     }
 }
 
-/// Two streams never take a whole budget, and a tablet that hangs loses its connections before long. Many streams do, into
-/// one that goes on too slowly.
+/// Two streams never exhaust the budget, and a tablet that hangs soon loses its connections. This therefore uses many streams and a tablet that is merely too slow.
 #[tokio::test(flavor = "multi_thread")]
-async fn many_streams_into_a_tablet_without_a_processor_exhaust_the_budget() {
+async fn many_streams_into_a_cpu_starved_tablet_exhaust_the_budget() {
     const STREAMS: u32 = 20;
     let server = Postgres::start_with(&["max_connections=300", "max_wal_senders=50", "max_replication_slots=50"]).await;
     let mut source = String::from("memory_budget = \"32MiB\"\n[source]\nkind = \"postgres\"\n");
@@ -355,12 +354,12 @@ async fn many_streams_into_a_tablet_without_a_processor_exhaust_the_budget() {
     let mut daemon = Daemon::new(&format!("{source}{replica}url = \"http://127.0.0.1:{port}\"\n"));
     daemon.start();
     daemon.until_ready().await;
-    let prometheus = Prometheus::start(&[daemon.metrics_port()], &hurried_alerts()).await;
+    let prometheus = Prometheus::start(&[daemon.metrics_port()], &accelerated_alerts()).await;
     let free = "untorn_memory_budget_free_bytes";
     assert!(highest(&prometheus.query(free)) <= f64::from(16 << 20));
 
     let load = async {
-        // Larger than a batch, so that each stream has more to bring than it may.
+        // Write more than a batch, so that each stream has more to deliver than it is allowed to.
         let value = "string_agg(md5(i::text || j), '')";
         for stream in 0..STREAMS {
             let rows =
@@ -369,7 +368,7 @@ async fn many_streams_into_a_tablet_without_a_processor_exhaust_the_budget() {
             server.execute(&format!("DO $$ DECLARE r record; BEGIN FOR r IN {rows} LOOP INSERT INTO t{stream} VALUES (r.i, r.string_agg); COMMIT; END LOOP; END $$")).await;
         }
     };
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     let starve = async {
         while !prometheus.firing().contains("UntornMemoryBudgetExhausted") {
             assert!(Instant::now() < deadline, "it never fires: {:?}", prometheus.query(free));
@@ -381,26 +380,26 @@ async fn many_streams_into_a_tablet_without_a_processor_exhaust_the_budget() {
     };
     tokio::join!(load, starve);
     while prometheus.firing().contains("UntornMemoryBudgetExhausted") {
-        assert!(Instant::now() < deadline + PATIENCE, "it does not end");
+        assert!(Instant::now() < deadline + WAIT_TIMEOUT, "it does not end");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
 
-/// Draws what the panels showed, into the documentation.
-fn draw(prometheus: &Prometheus, begun: SystemTime) {
+/// Renders the panels as pictures for the documentation.
+fn draw(prometheus: &Prometheus, started_at: SystemTime) {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
     let seconds = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap().as_secs().to_string();
     for (path, _) in dashboards() {
         let picture = root.join("docs/pictures").join(path.with_extension("svg").file_name().unwrap());
         let mut draw = Command::new("python3");
         draw.arg(root.join("tests/helm/draw.py")).arg(path).arg(prometheus.url());
-        draw.args([seconds(begun), seconds(SystemTime::now())]).arg(picture);
+        draw.args([seconds(started_at), seconds(SystemTime::now())]).arg(picture);
         assert!(draw.status().unwrap().success());
     }
 }
 
 #[test]
-fn dashboards_and_alerts_name_metrics_that_there_are() {
+fn dashboards_and_alerts_use_only_existing_metrics() {
     let known: BTreeSet<_> = METRICS.iter().map(|metric| metric.name.to_owned()).collect();
     let name = Regex::new(r"\buntorn_[a-z_]+").unwrap();
     let read = |path: PathBuf| (std::fs::read_to_string(&path).unwrap(), path);

@@ -1,4 +1,4 @@
-//! `untorn demo`, from outside.
+//! Black-box tests of `untorn demo`.
 
 use serde_json::Value;
 use std::process::{Command, Output};
@@ -25,11 +25,11 @@ fn the_demo_keeps_every_promise() {
     assert_eq!(String::from_utf8_lossy(&output.stderr).contains("psql -h 127.0.0.1 -p "), cfg!(feature = "sql"));
 }
 
-/// Whether readers saw parts depends on when they looked; that this counts as done does not.
+/// Whether readers see torn transactions depends on timing. The demo succeeds either way.
 #[test]
 fn without_the_gate_the_demo_is_done_whatever_it_counted() {
-    let folder = tempfile::tempdir().unwrap();
-    let dir = folder.path().join("kept");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path().join("kept");
     let (output, report) = demo(&["--seconds", "1", "--without-gate", "--dir", dir.to_str().unwrap()]);
     assert!(output.status.success(), "{report}");
     assert!(report["torn_snapshots"].is_u64(), "{report}");

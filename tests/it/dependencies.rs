@@ -1,30 +1,30 @@
-//! What the crate may depend on: CONTRIBUTING.md, *Dependencies*.
+//! Checks the dependency policy in CONTRIBUTING.md, *Dependencies*.
 
 use serde_json::Value;
 use std::process::Command;
 
-/// Licences that let anybody use, change and sell the whole.
+/// Licenses that let anyone use, modify and sell the product.
 const ALLOWED: [&str; 9] =
     ["0BSD", "Apache-2.0", "BSD-2-Clause", "BSD-3-Clause", "BSL-1.0", "ISC", "MIT", "Unicode-3.0", "Zlib"];
 
-/// Whether an SPDX expression lets us choose allowed licences only.
+/// Whether an SPDX expression can be satisfied with allowed licenses only.
 fn is_allowed(expression: &str) -> bool {
-    let choice = |licences: &str| {
-        let licences = licences.trim_matches(['(', ')', ' ']).replace('/', " OR ");
-        licences.split(" OR ").any(|licence| ALLOWED.contains(&licence.trim()))
+    let choice = |licenses: &str| {
+        let licenses = licenses.trim_matches(['(', ')', ' ']).replace('/', " OR ");
+        licenses.split(" OR ").any(|license| ALLOWED.contains(&license.trim()))
     };
     expression.split(" AND ").all(choice)
 }
 
 #[test]
-fn dependencies_come_from_crates_io_under_allowed_licences() {
-    let asked = Command::new(env!("CARGO"))
+fn dependencies_come_from_crates_io_under_allowed_licenses() {
+    let output = Command::new(env!("CARGO"))
         .args(["metadata", "--format-version", "1", "--locked"])
         .current_dir(env!("CARGO_MANIFEST_DIR"))
         .output()
         .expect("cargo runs");
-    assert!(asked.status.success(), "{}", String::from_utf8_lossy(&asked.stderr));
-    let metadata: Value = serde_json::from_slice(&asked.stdout).expect("JSON");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let metadata: Value = serde_json::from_slice(&output.stdout).expect("JSON");
     let packages = metadata["packages"].as_array().expect("packages");
     assert!(packages.len() > 100, "{} packages", packages.len());
     for package in packages {
@@ -34,7 +34,7 @@ fn dependencies_come_from_crates_io_under_allowed_licences() {
             "{} is not from crates.io",
             package["id"]
         );
-        let licence = package["license"].as_str().unwrap_or_default();
-        assert!(is_allowed(licence), "{} has the licence {licence:?}; allowed are {ALLOWED:?}", package["id"]);
+        let license = package["license"].as_str().unwrap_or_default();
+        assert!(is_allowed(license), "{} has the licence {license:?}; allowed are {ALLOWED:?}", package["id"]);
     }
 }

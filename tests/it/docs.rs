@@ -1,12 +1,11 @@
-//! The tables in the documentation say what the code says.
+//! The documentation agrees with the code.
 
 use std::path::PathBuf;
 use untorn::config::keys;
 use untorn::metrics;
 
-/// Compares what stands between `<!-- name -->` and `<!-- end -->` with what the code generates; with `UNTORN_BLESS`
-/// set, writes it there.
-fn holds(file: &str, name: &str, generated: &str) {
+/// Compares the text between `<!-- name -->` and `<!-- end -->` with what the code generates. With `UNTORN_BLESS` set, overwrites it instead.
+fn assert_up_to_date(file: &str, name: &str, generated: &str) {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(file);
     let text = std::fs::read_to_string(&path).unwrap();
     let begin = format!("<!-- {name} -->\n");
@@ -24,12 +23,11 @@ fn holds(file: &str, name: &str, generated: &str) {
 
 #[test]
 fn the_tables_of_keys_and_metrics_are_those_of_the_code() {
-    holds("docs/configuration.md", "keys", &keys::markdown());
-    holds("docs/metrics.md", "metrics", &metrics::markdown());
+    assert_up_to_date("docs/configuration.md", "keys", &keys::markdown());
+    assert_up_to_date("docs/metrics.md", "metrics", &metrics::markdown());
 }
 
-/// Every step of a record's way is a function of the file that is named beside it, and every rule that code and scripts cite has its
-/// line.
+/// Every step of a record's path names a function that exists in the given file, and every rule that code and scripts cite is listed.
 #[test]
 fn the_page_on_architecture_follows_the_code() {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
@@ -42,16 +40,16 @@ fn the_page_on_architecture_follows_the_code() {
         let function = function.rsplit("::").next().unwrap();
         let code =
             std::fs::read_to_string(root.join("src").join(file)).unwrap_or_else(|error| panic!("{file}: {error}"));
-        let is_there = ["(", "<"].iter().any(|begins| code.contains(&format!("fn {function}{begins}")));
-        assert!(is_there, "{file} has no function {function}");
+        let exists = ["(", "<"].iter().any(|begins| code.contains(&format!("fn {function}{begins}")));
+        assert!(exists, "{file} has no function {function}");
     }
-    let mut folders = vec![root.join("src"), root.join("tests/scripts"), root.join("proto")];
+    let mut dirs = vec![root.join("src"), root.join("tests/scripts"), root.join("proto")];
     let mut cited = 0;
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(folder).unwrap() {
+    while let Some(dir) = dirs.pop() {
+        for entry in std::fs::read_dir(dir).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() {
-                folders.push(path);
+                dirs.push(path);
                 continue;
             }
             let text = std::fs::read_to_string(&path).unwrap_or_default();
@@ -71,20 +69,20 @@ fn the_page_on_architecture_follows_the_code() {
     assert!(cited > 80, "{cited}");
 }
 
-/// A heading's address on Git hosts.
+/// Returns the anchor that Git hosts generate for a heading.
 fn anchor(heading: &str) -> String {
-    let kept = heading.trim().to_lowercase().replace(' ', "-");
-    kept.chars().filter(|letter| letter.is_alphanumeric() || ['-', '_'].contains(letter)).collect()
+    let slug = heading.trim().to_lowercase().replace(' ', "-");
+    slug.chars().filter(|character| character.is_alphanumeric() || ['-', '_'].contains(character)).collect()
 }
 
-/// Links between the pages lead to a file that is there, and to a heading of it.
+/// Links between pages point to existing files and headings.
 #[test]
 fn links_between_the_pages_lead_somewhere() {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
     let pages = std::fs::read_dir(root.join("docs")).unwrap().map(|entry| entry.unwrap().path());
     let mut pages: Vec<_> = pages.filter(|path| path.extension().is_some_and(|extension| extension == "md")).collect();
     pages.extend(["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "helm/README.md"].map(|page| root.join(page)));
-    let (mut followed, mut lost) = (0, Vec::new());
+    let (mut followed, mut broken) = (0, Vec::new());
     for page in &pages {
         let text = std::fs::read_to_string(page).unwrap();
         for link in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
@@ -93,15 +91,15 @@ fn links_between_the_pages_lead_somewhere() {
             }
             let (file, heading) = link.split_once('#').unwrap_or((link, ""));
             let target = if file.is_empty() { page.clone() } else { page.parent().unwrap().join(file) };
-            let there = std::fs::read_to_string(&target).unwrap_or_default();
+            let target_text = std::fs::read_to_string(&target).unwrap_or_default();
             let headings =
-                there.lines().filter(|line| line.starts_with('#')).map(|line| anchor(line.trim_start_matches('#')));
+                target_text.lines().filter(|line| line.starts_with('#')).map(|line| anchor(line.trim_start_matches('#')));
             if !target.exists() || !heading.is_empty() && !headings.into_iter().any(|known| known == heading) {
-                lost.push(format!("{}: {link}", page.display()));
+                broken.push(format!("{}: {link}", page.display()));
             }
             followed += 1;
         }
     }
     assert!(followed > 30, "{followed}");
-    assert!(lost.is_empty(), "{lost:#?}");
+    assert!(broken.is_empty(), "{broken:#?}");
 }

@@ -1,12 +1,11 @@
-//! Every row as it was: all built-in types and those that people make, odd names, partitions, inheritance, identities. A
-//! row that was copied and one that was streamed print the same, and as PostgreSQL itself prints them.
+//! Rows are replicated unchanged: all built-in and user-defined types, unusual names, partitions, inheritance, replica identities. A copied row and a streamed row print identically, and as PostgreSQL itself prints them.
 
 use crate::support::daemon::{Daemon, source_of};
 use crate::support::postgres::Postgres;
 use futures::TryStreamExt;
 use serde_json::Value;
 
-/// Columns of every type, and three rows of values: ordinary ones, the ends of their ranges, and NULL or empty ones.
+/// A column of every type, with three rows of values: ordinary values, extreme values, and NULL or empty values.
 const COLUMNS: &[(&str, [&str; 3])] = &[
     ("bool", ["true", "false", "NULL"]),
     ("int2", ["-5", "32767", "-32768"]),
@@ -71,10 +70,10 @@ const COLUMNS: &[(&str, [&str; 3])] = &[
     ("cube", ["'(1,2),(3,4)'", "NULL", "NULL"]),
 ];
 
-/// The table of every type, as SQL names it.
+/// The quoted SQL name of the table that has a column of every type.
 pub(crate) const NAME: &str = "\"Odd schema\".\"Jede Säule \"\"x\"\"\"";
 
-/// Creates it, empty, with the types that it needs; answers its name.
+/// Creates that table, empty, with the types that it needs, and returns its name.
 pub(crate) async fn create(server: &Postgres) -> &'static str {
     let columns = COLUMNS.iter().enumerate().map(|(n, (kind, _))| format!("c{n:02} {kind}"));
     let columns = columns.collect::<Vec<_>>().join(", ");
@@ -89,7 +88,7 @@ pub(crate) async fn create(server: &Postgres) -> &'static str {
     NAME
 }
 
-/// The three rows' values, with ids from `first` on.
+/// Returns the three rows as a VALUES list, with IDs starting at `first`.
 pub(crate) fn values(first: usize) -> String {
     let row = |number: usize| {
         let cells = COLUMNS.iter().map(|(kind, values)| format!("({})::{kind}", values[number]));
@@ -98,13 +97,13 @@ pub(crate) fn values(first: usize) -> String {
     (0..3).map(row).collect::<Vec<_>>().join(", ")
 }
 
-/// A table's rows as COPY writes them in UTC, sorted.
-async fn copied(server: &Postgres, query: &str) -> Vec<String> {
+/// Returns the rows of `query` as COPY prints them in UTC, sorted.
+async fn copy_output(server: &Postgres, query: &str) -> Vec<String> {
     let session = server.connect().await;
     session.batch_execute("SET timezone = 'UTC'").await.unwrap();
     let copy = session.copy_out(&format!("COPY ({query}) TO STDOUT (FORMAT csv)")).await.expect("a copy begins");
-    let pieces: Vec<_> = copy.try_collect().await.expect("a copy ends");
-    sorted(&String::from_utf8(pieces.concat()).unwrap())
+    let fragments: Vec<_> = copy.try_collect().await.expect("a copy ends");
+    sorted(&String::from_utf8(fragments.concat()).unwrap())
 }
 
 fn sorted(text: &str) -> Vec<String> {
@@ -113,9 +112,9 @@ fn sorted(text: &str) -> Vec<String> {
     lines
 }
 
-/// Waits until a table is, at `safe` and at `latest`, what the server prints.
-async fn until_as_printed(daemon: &Daemon, server: &Postgres, table: &str, query: &str) {
-    let expected = copied(server, query).await;
+/// Waits until the replica's table, read at `safe` and at `latest`, equals the server's output for `query`.
+async fn until_matches_source(daemon: &Daemon, server: &Postgres, table: &str, query: &str) {
+    let expected = copy_output(server, query).await;
     for at in ["safe", "latest"] {
         let equal = || (sorted(&daemon.scan(table, at, "csv").ok()?) == expected).then_some(());
         daemon.until(&format!("{table} equals {query} at {at}"), equal).await;
@@ -164,7 +163,7 @@ async fn every_row_is_as_it_was() {
             values(1)
         ))
         .await;
-    // A second stream of the same server takes the partitions one by one.
+    // A second stream from the same server replicates the partitions individually.
     let source = source_of(std::slice::from_ref(&server));
     let leaves = source.replace("shard-a", "leaves").replace("shard_a", "leaves").replace("\"untorn\"", "\"leaves\"");
     let leaves = leaves.replace("[source]\nkind = \"postgres\"\n", "");
@@ -191,22 +190,22 @@ async fn every_row_is_as_it_was() {
     for setting in printed.split("; ") {
         server.execute(&setting.replace("SET ", "ALTER DATABASE postgres SET ")).await;
     }
-    until_as_printed(&daemon, &server, odd, &format!("SELECT * FROM {quoted}")).await;
-    until_as_printed(&daemon, &server, "public.made", "SELECT id, a FROM made").await;
-    until_as_printed(&daemon, &server, "public.measures", "SELECT * FROM measures").await;
-    until_as_printed(&daemon, &server, "public.measures_old", "SELECT * FROM measures_old").await;
-    until_as_printed(&daemon, &server, "public.measures_new", "SELECT * FROM measures_new").await;
-    until_as_printed(&daemon, &server, "public.parent", "SELECT * FROM ONLY parent").await;
-    until_as_printed(&daemon, &server, "public.child", "SELECT * FROM child").await;
-    until_as_printed(&daemon, &server, "public.named", "SELECT * FROM named").await;
-    until_as_printed(&daemon, &server, "public.events", "SELECT * FROM events").await;
-    until_as_printed(&daemon, &server, "public.no_columns", "SELECT * FROM no_columns").await;
+    until_matches_source(&daemon, &server, odd, &format!("SELECT * FROM {quoted}")).await;
+    until_matches_source(&daemon, &server, "public.made", "SELECT id, a FROM made").await;
+    until_matches_source(&daemon, &server, "public.measures", "SELECT * FROM measures").await;
+    until_matches_source(&daemon, &server, "public.measures_old", "SELECT * FROM measures_old").await;
+    until_matches_source(&daemon, &server, "public.measures_new", "SELECT * FROM measures_new").await;
+    until_matches_source(&daemon, &server, "public.parent", "SELECT * FROM ONLY parent").await;
+    until_matches_source(&daemon, &server, "public.child", "SELECT * FROM child").await;
+    until_matches_source(&daemon, &server, "public.named", "SELECT * FROM named").await;
+    until_matches_source(&daemon, &server, "public.events", "SELECT * FROM events").await;
+    until_matches_source(&daemon, &server, "public.no_columns", "SELECT * FROM no_columns").await;
 
     let rows = json(&daemon, odd);
     assert_eq!(rows.len(), 6);
     let cell = |row: &Value, kind: &str| {
-        let place = COLUMNS.iter().position(|(name, _)| *name == kind).unwrap();
-        row[format!("c{place:02}")].clone()
+        let index = COLUMNS.iter().position(|(name, _)| *name == kind).unwrap();
+        row[format!("c{index:02}")].clone()
     };
     for (copied, streamed) in rows.iter().zip(&rows[3..]) {
         for (kind, _) in COLUMNS {

@@ -8,7 +8,7 @@ fn url_of(primary: &Postgres, standby: &Postgres) -> String {
     format!("postgres://postgres@127.0.0.1:{},127.0.0.1:{}/postgres?sslmode=disable", standby.port(), primary.port())
 }
 
-/// A primary with a table, its standby, and a daemon that knows both.
+/// Starts a primary with one table, its standby, and a daemon that is configured with both.
 async fn pair() -> (Postgres, Postgres, Daemon) {
     let primary = Postgres::start().await;
     primary.execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)").await;
@@ -46,9 +46,9 @@ async fn until_stopped(daemon: &Daemon) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_promoted_standby_with_the_slot_goes_on_and_its_loss_stops_the_stream_by_name() {
+async fn a_promoted_standby_with_the_slot_continues_and_losing_the_slot_stops_the_stream() {
     let (mut primary, mut standby, mut daemon) = pair().await;
-    // The slot must not need WAL from before the standby was made.
+    // The slot must not need WAL from before the standby was created.
     primary.execute("CHECKPOINT").await;
     primary.execute("BEGIN; INSERT INTO t VALUES (2); PREPARE TRANSACTION 'over'").await;
     primary.execute("INSERT INTO t VALUES (3)").await;
@@ -65,13 +65,13 @@ async fn a_promoted_standby_with_the_slot_goes_on_and_its_loss_stops_the_stream_
     standby.execute("CREATE TABLE later (id int PRIMARY KEY); INSERT INTO later VALUES (1)").await;
     let later = || daemon.scan("public.later", "safe", "csv").ok().filter(|rows| rows.trim() == "1");
     daemon.until("a table that only the new primary has", later).await;
-    // What is kept now is the new line of history; the old primary is not taken for it.
+    // The new timeline is now stored, so the old primary is not mistaken for the current one.
     daemon.kill();
     standby.stop();
     primary.start_server().await;
     daemon.start();
     assert!(until_stopped(&daemon).await.contains("an old primary answers: it is on timeline 1, and timeline 2"));
-    // What it says of its publication counts for nothing, however often it is looked at.
+    // The old primary's publication is ignored, however often it is polled.
     tokio::time::sleep(std::time::Duration::from_secs(5)).await;
     assert_eq!(daemon.scan("public.later", "safe", "csv").unwrap().trim(), "1");
     primary.stop();
@@ -86,7 +86,7 @@ async fn a_promoted_standby_with_the_slot_goes_on_and_its_loss_stops_the_stream_
     let cause = until_stopped(&daemon).await;
     assert!(cause.contains("slot \"shard_a\" is gone") && cause.contains("untorn recopy --server shard-a"), "{cause}");
     standby.execute("INSERT INTO t VALUES (6)").await;
-    assert!(daemon.ask(&["recopy", "--tablet", "shard-a"]).status.success());
+    assert!(daemon.admin_command(&["recopy", "--tablet", "shard-a"]).status.success());
     until_replicated(&daemon, 6).await;
     standby.execute("INSERT INTO t VALUES (7)").await;
     until_replicated(&daemon, 7).await;
@@ -117,7 +117,7 @@ async fn the_publication_of_an_old_primary_is_ignored_from_the_start() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_standby_that_lacks_what_the_replica_has_is_refused_by_name() {
+async fn a_standby_that_lacks_what_the_replica_has_is_refused_explicitly() {
     let (mut primary, mut standby, daemon) = pair().await;
     primary.execute("CHECKPOINT").await;
     until_received(&primary, &standby).await;
@@ -127,14 +127,14 @@ async fn a_standby_that_lacks_what_the_replica_has_is_refused_by_name() {
     primary.stop();
     standby.take_over_slot(&primary, "shard_a");
     promote(&mut standby).await;
-    // It writes on until its positions are beyond what was taken from the old primary: only its history shows the gap.
+    // The standby writes until its WAL position is past what was read from the old primary, so only its timeline history reveals the gap.
     standby.execute("SELECT pg_switch_wal()").await;
     standby.execute("INSERT INTO t VALUES (3)").await;
     let cause = until_stopped(&daemon).await;
     assert!(cause.contains("had not received everything: timeline 2 begins at"), "{cause}");
-    let refused = daemon.ask(&["verify"]);
-    let told = String::from_utf8_lossy(&refused.stderr);
-    assert!(refused.status.code() == Some(1) && told.contains("another server answers than the one"), "{told}");
+    let refused = daemon.admin_command(&["verify"]);
+    let stderr = String::from_utf8_lossy(&refused.stderr);
+    assert!(refused.status.code() == Some(1) && stderr.contains("another server answers than the one"), "{stderr}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -160,20 +160,20 @@ async fn positions_that_only_the_old_primary_had_tear_nothing() {
         }
     };
     let waits_for_a = async |gid: &str| {
-        let told =
-            || String::from_utf8(daemon.ask(&["explain", gid]).stdout).ok().filter(|told| told.contains("shard-a"));
-        daemon.until("it waits for the first server", told).await;
+        let explanation =
+            || String::from_utf8(daemon.admin_command(&["explain", gid]).stdout).ok().filter(|told| told.contains("shard-a"));
+        daemon.until("it waits for the first server", explanation).await;
     };
 
-    // A round reads a position far beyond what the stream and the standby have.
+    // A discovery round reads a position far beyond what the stream and the standby have received.
     primary.execute("CHECKPOINT").await;
     primary.signal_walsender("shard_a", "STOP").await;
-    // What it had sent is taken.
+    // Let the daemon consume what the walsender had already sent.
     tokio::time::sleep(std::time::Duration::from_millis(500)).await;
     until_received(&primary, &standby).await;
     standby.stop();
     primary.execute(MUCH_WAL).await;
-    // The first of two rounds seems to cover a later commit, and the second to prove it.
+    // The first of two discovery rounds appears to cover a later commit, and the second appears to confirm that.
     for id in [3, 4] {
         commit(&[(&other, id)]).await;
         waits_for_a(&format!("g{id}")).await;
@@ -185,7 +185,7 @@ async fn positions_that_only_the_old_primary_had_tear_nothing() {
     daemon.until("the standby is followed", || daemon.log().contains("took this one's place").then_some(())).await;
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
 
-    // The new primary commits below that position, while the other server's part is held back.
+    // The new primary commits before that position, while the other server's branch is delayed.
     other.signal_walsender("shard_b", "STOP").await;
     commit(&[(&standby, 5), (&other, 6)]).await;
     standby.execute(MUCH_WAL).await;
@@ -200,10 +200,10 @@ async fn positions_that_only_the_old_primary_had_tear_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slot_without_its_snapshot_stops_the_stream_before_anything_is_lost() {
-    // Near the server's end it streams, and far behind it begins in blocks.
+    // Close to the end of the server's WAL the daemon streams; far behind, it starts by reading in blocks.
     for wal_bytes in [1, 20_000_000] {
         let (mut primary, mut standby, mut daemon) = pair().await;
-        // Decoding is to begin where a transaction ran. One without changes does not hold that place back.
+        // Decoding must restart at a point where a transaction was running. A transaction without changes does not hold back `restart_lsn`.
         let running = primary.connect().await;
         running.batch_execute("BEGIN; SELECT txid_current()").await.unwrap();
         let before = primary.execute("SELECT pg_current_wal_insert_lsn()").await;
@@ -231,7 +231,7 @@ async fn a_slot_without_its_snapshot_stops_the_stream_before_anything_is_lost() 
         let cause = until_stopped(&daemon).await;
         assert!(cause.contains("lacks the slot's snapshot") && cause.contains("recopy --server shard-a"), "{cause}");
         until_replicated(&daemon, 2).await;
-        assert!(daemon.ask(&["recopy", "--server", "shard-a"]).status.success());
+        assert!(daemon.admin_command(&["recopy", "--server", "shard-a"]).status.success());
         until_replicated(&daemon, 5).await;
     }
 }
@@ -245,7 +245,7 @@ async fn a_copy_that_is_ahead_of_the_standby_stops_the_stream() {
     until_received(&primary, &standby).await;
     standby.stop();
     primary.execute("INSERT INTO t VALUES (2)").await;
-    assert!(daemon.ask(&["recopy", "--table", "public.t"]).status.success());
+    assert!(daemon.admin_command(&["recopy", "--table", "public.t"]).status.success());
     daemon.until("the row is copied", || daemon.log().contains("rows=2").then_some(())).await;
     primary.kill();
     standby.take_over_slot(&primary, "shard_a");

@@ -1,4 +1,4 @@
-//! The data folder's disk fills up: the daemon ends and names the folder, and once there is room it goes on.
+//! The data directory's disk fills up: the daemon exits with an error that names the directory, and resumes once there is space.
 
 use crate::support::daemon::{Daemon, source_of};
 use crate::support::postgres::Postgres;
@@ -6,7 +6,7 @@ use crate::support::small_disk::SmallDisk;
 use crate::support::tables::{noise, until_equal};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_disk_ends_the_daemon_by_name_and_costs_nothing_once_there_is_room() {
+async fn a_full_disk_stops_the_daemon_explicitly_and_loses_nothing_once_there_is_space() {
     let servers = [Postgres::start().await];
     servers[0]
         .execute(
@@ -20,25 +20,25 @@ async fn a_full_disk_ends_the_daemon_by_name_and_costs_nothing_once_there_is_roo
     daemon.start();
     daemon.until_ready().await;
 
-    // All but full: so that little is enough.
+    // Leave the disk almost full, so that a little data fills it.
     disk.resize(&(daemon.on_disk() + (32 << 20)).to_string());
     for first in (1..12_000).step_by(1_000) {
         servers[0].execute(&format!("INSERT INTO documents {}", noise(first, first + 999))).await;
     }
-    let ended = daemon.ended().await;
-    let folder = disk.mounted.display().to_string();
+    let exit_status = daemon.until_exit().await;
+    let dir = disk.mounted.display().to_string();
     let log = daemon.log();
-    assert_eq!(ended.code(), Some(1), "{log}");
-    // Threads of the store may have a word of their own behind it.
-    let says = |line: &str| line.contains(&folder) && line.contains("No space left on device");
-    assert!(log.lines().any(says), "{log}");
+    assert_eq!(exit_status.code(), Some(1), "{log}");
+    // The storage engine's threads may log further lines after the error.
+    let is_disk_full_error = |line: &str| line.contains(&dir) && line.contains("No space left on device");
+    assert!(log.lines().any(is_disk_full_error), "{log}");
 
-    let told = String::from_utf8(daemon.configured(&["check"]).stderr).unwrap();
-    assert!(told.contains("warning: data_dir: the disk of"), "{told}");
+    let stderr = String::from_utf8(daemon.config_command(&["check"]).stderr).unwrap();
+    assert!(stderr.contains("warning: data_dir: the disk of"), "{stderr}");
 
-    // The same again while nobody has made room; then there is room.
+    // The daemon fails again while the disk is still full, and recovers once there is space.
     daemon.start();
-    assert_eq!(daemon.ended().await.code(), Some(1), "{}", daemon.log());
+    assert_eq!(daemon.until_exit().await.code(), Some(1), "{}", daemon.log());
     disk.resize("2g");
     daemon.start();
     daemon.until_ready().await;

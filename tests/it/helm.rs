@@ -1,4 +1,4 @@
-//! The chart and the image's recipe, looked at by the tools of their own worlds.
+//! The Helm chart and the Dockerfile, checked with their ecosystems' own tools.
 
 use crate::support::prometheus::promtool;
 use crate::support::python::python;
@@ -9,30 +9,30 @@ fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
-fn passes(command: &mut Command) -> String {
+fn run_ok(command: &mut Command) -> String {
     let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
-    let told = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    assert!(output.status.success(), "{command:?}\n{told}");
-    told
+    let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success(), "{command:?}\n{text}");
+    text
 }
 
 #[test]
-fn the_chart_renders_what_kubernetes_takes_and_refuses_what_tears() {
+fn the_chart_renders_what_kubernetes_accepts_and_refuses_what_tears() {
     let python = python("helm");
     let mut check = Command::new(python.join("python"));
     check.arg(root().join("tests/helm/check.py")).arg(root().join("helm")).arg(env!("CARGO_BIN_EXE_untorn"));
-    let told = passes(&mut check);
-    assert!(told.trim_end().ends_with(" passed, 0 failed"), "{told}");
-    passes(Command::new(python.join("hadolint")).arg(root().join("Dockerfile")));
+    let text = run_ok(&mut check);
+    assert!(text.trim_end().ends_with(" passed, 0 failed"), "{text}");
+    run_ok(Command::new(python.join("hadolint")).arg(root().join("Dockerfile")));
 }
 
-/// The image cannot be built without a registry, so its recipe is compared with the source.
+/// The image cannot be built without a registry, so the Dockerfile is compared with the source code instead.
 #[test]
 fn the_image_s_build_gets_every_file_that_the_program_includes() {
     let read =
         |file: &Path| std::fs::read_to_string(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
-    let (recipe, ignored) = (read(&root().join("Dockerfile")), read(&root().join(".dockerignore")));
-    let (build, _) = recipe.split_once("--bin untorn").expect("the step that builds the program");
+    let (dockerfile, ignored) = (read(&root().join("Dockerfile")), read(&root().join(".dockerignore")));
+    let (build, _) = dockerfile.split_once("--bin untorn").expect("the step that builds the program");
     let copied: Vec<&str> =
         build.lines().filter_map(|line| line.strip_prefix("COPY ")).flat_map(str::split_whitespace).collect();
     let allowed: Vec<&str> = ignored.lines().filter_map(|line| line.strip_prefix('!')).collect();
@@ -59,8 +59,8 @@ fn the_image_s_build_gets_every_file_that_the_program_includes() {
 
 #[test]
 fn every_alert_fires_and_is_silent_as_its_cases_say() {
-    passes(promtool().args(["check", "rules"]).arg(root().join("helm/alerts.yaml")));
-    passes(promtool().args(["test", "rules"]).arg(root().join("tests/helm/alerts.test.yaml")));
+    run_ok(promtool().args(["check", "rules"]).arg(root().join("helm/alerts.yaml")));
+    run_ok(promtool().args(["test", "rules"]).arg(root().join("tests/helm/alerts.test.yaml")));
     let alerts = std::fs::read_to_string(root().join("helm/alerts.yaml")).unwrap();
     let cases = std::fs::read_to_string(root().join("tests/helm/alerts.test.yaml")).unwrap();
     let runbook = std::fs::read_to_string(root().join("docs/runbook.md")).unwrap();

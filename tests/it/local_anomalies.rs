@@ -1,4 +1,4 @@
-//! The anomalies of Adya, and of Bailis and others, against a daemon: snapshot isolation has none of them but write skew.
+//! Tests a daemon for the anomalies described by Adya and by Bailis et al. Snapshot isolation allows none of them except write skew.
 
 use crate::support::local::{columns, in_process, put, rows, started};
 use std::collections::BTreeMap;
@@ -8,7 +8,7 @@ use untorn::applier::local::{AnyTable, LocalChange, LocalTables};
 use untorn::applier::{Host, ScanAt};
 use untorn::local::{LocalError, Reason};
 
-/// Each begins with the rows 1=10 and 2=20, and every transaction with its first step. A step is who, what, and after `>` the answer.
+/// Each case starts with the rows 1=10 and 2=20, and each transaction begins at its first step. A step consists of the transaction's name, the operation and, after `>`, the expected result.
 const CASES: [(&str, &str); 14] = [
     ("G0, write cycles", "a 1=11; b 1=12 > Conflict; a 2=21; a commit; b 2=22 > Conflict; c all > 1=11 2=21"),
     ("G1a, aborted reads", "a 1=101; b all > 1=10 2=20; a rollback; b all > 1=10 2=20; c all > 1=10 2=20"),
@@ -43,15 +43,15 @@ async fn only_write_skew_is_there() {
         put(&client, name, &rows([[1, 10], [2, 20]])).await;
         let mut transactions = BTreeMap::new();
         for step in steps.split("; ") {
-            let (asked, wanted) = step.split_once(" > ").unwrap_or((step, ""));
-            let (who, what) = asked.split_once(' ').unwrap();
-            if !transactions.contains_key(who) {
-                transactions.insert(who, client.begin().await.unwrap());
+            let (request, expected) = step.split_once(" > ").unwrap_or((step, ""));
+            let (txn_name, operation) = request.split_once(' ').unwrap();
+            if !transactions.contains_key(txn_name) {
+                transactions.insert(txn_name, client.begin().await.unwrap());
             }
-            let (transaction, pair) = (&transactions[who], |row: Vec<Option<String>>| {
+            let (transaction, pair) = (&transactions[txn_name], |row: Vec<Option<String>>| {
                 row.into_iter().flatten().collect::<Vec<_>>().join("=")
             });
-            let answer = match (what, what.split_once('=')) {
+            let result = match (operation, operation.split_once('=')) {
                 ("commit", _) => transaction.commit().await.map(|_| String::new()),
                 ("rollback", _) => transaction.rollback().await.map(|()| String::new()),
                 ("all", _) => transaction
@@ -65,12 +65,12 @@ async fn only_write_skew_is_there() {
                     .await
                     .map(|row| row.and_then(|mut row| row.pop()?).unwrap_or("none".into())),
             };
-            assert_eq!(answer.unwrap_or_else(|error| format!("{:?}", error.reason)), wanted, "{name}: {step}");
+            assert_eq!(result.unwrap_or_else(|error| format!("{:?}", error.reason)), expected, "{name}: {step}");
         }
     }
 }
 
-async fn raise(tables: &LocalTables, table: &AnyTable, counter: u64) -> Result<u64, LocalError> {
+async fn increment(tables: &LocalTables, table: &AnyTable, counter: u64) -> Result<u64, LocalError> {
     let (transaction, id) = (tables.begin(ScanAt::Safe)?, bytes::Bytes::from(counter.to_string()));
     let row = transaction.get(table, &table.key(std::slice::from_ref(&id))?).await?;
     let before: u64 = row.map_or(0, |row| std::str::from_utf8(table.cells(&row)[1].unwrap()).unwrap().parse().unwrap());
@@ -81,32 +81,32 @@ async fn raise(tables: &LocalTables, table: &AnyTable, counter: u64) -> Result<u
 #[tokio::test(flavor = "multi_thread")]
 async fn counters_are_exact_after_100_000_transactions_that_collide() {
     const COUNTERS: u64 = 16;
-    let folder = tempfile::tempdir().unwrap();
-    let (_applier, tables) = in_process(folder.path(), Host::default(), Default::default()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (_applier, tables) = in_process(dir.path(), Host::default(), Default::default()).await;
     let table = AnyTable::Local(tables.create_table("counters", columns("id int*, count bigint")).await.unwrap());
     let (attempts, mut clients) = (Arc::new(AtomicU64::new(0)), tokio::task::JoinSet::new());
     for _ in 0..32 {
         let (tables, table, attempts) = (tables.clone(), table.clone(), Arc::clone(&attempts));
         clients.spawn(async move {
-            let mut raised = Vec::new();
+            let mut increments = Vec::new();
             while let attempt @ ..100_000 = attempts.fetch_add(1, Relaxed) {
-                match raise(&tables, &table, attempt % COUNTERS).await {
-                    Ok(before) => raised.push((attempt % COUNTERS, before)),
+                match increment(&tables, &table, attempt % COUNTERS).await {
+                    Ok(before) => increments.push((attempt % COUNTERS, before)),
                     Err(error) => assert_eq!(error.reason, Reason::Conflict),
                 }
                 tokio::task::yield_now().await;
             }
-            raised
+            increments
         });
     }
-    let mut raised = clients.join_all().await.concat();
-    raised.sort_unstable();
-    assert!((COUNTERS as usize..100_000).contains(&raised.len()), "{} have committed", raised.len());
-    for of_one in raised.chunk_by(|one, other| one.0 == other.0) {
-        assert!(of_one.iter().map(|(_, before)| *before).eq(0..of_one.len() as u64), "each saw the one before");
-        // And one client alone never collides with itself.
+    let mut increments = clients.join_all().await.concat();
+    increments.sort_unstable();
+    assert!((COUNTERS as usize..100_000).contains(&increments.len()), "{} have committed", increments.len());
+    for of_counter in increments.chunk_by(|one, other| one.0 == other.0) {
+        assert!(of_counter.iter().map(|(_, before)| *before).eq(0..of_counter.len() as u64), "each saw the one before");
+        // A single client never conflicts with itself.
         for more in 0..20 {
-            assert_eq!(raise(&tables, &table, of_one[0].0).await, Ok(of_one.len() as u64 + more));
+            assert_eq!(increment(&tables, &table, of_counter[0].0).await, Ok(of_counter.len() as u64 + more));
         }
     }
 }

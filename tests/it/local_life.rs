@@ -1,4 +1,4 @@
-//! Tables of one's own beside a source, under `kill -9`, and as a next replica's source.
+//! Local tables alongside a source, under `kill -9`, and as the source of a downstream replica.
 
 use crate::support::daemon::{Daemon, postgres_replica, source_of};
 use crate::support::local::{client_of, columns, eventually, put, refused, rows, started};
@@ -15,22 +15,22 @@ fn entries(side: &str, port: u16) -> String {
     ["r0", "r1"].map(|name| format!("[[{side}.tablets]]\nname = '{name}'\nurl = 'http://127.0.0.1:{port}'\n")).concat()
 }
 
-/// Moves money, and appends its mark to both accounts' lists.
-async fn transfer(transaction: &RemoteTransaction, from: u64, mark: &str) -> Result<(), LocalError> {
+/// Transfers money, and appends `tag` to both accounts' lists.
+async fn transfer(transaction: &RemoteTransaction, from: u64, tag: &str) -> Result<(), LocalError> {
     for (id, change) in [(from, -1), ((from + 3) % ACCOUNTS, 1)] {
         let row: Vec<String> =
             transaction.get("bank", &[&id.to_string()]).await?.unwrap().into_iter().flatten().collect();
         let balance = row[1].parse::<i64>().unwrap() + change;
-        transaction.put("bank", &rows([[row[0].clone(), balance.to_string(), format!("{} {mark}", row[2])]])).await?;
+        transaction.put("bank", &rows([[row[0].clone(), balance.to_string(), format!("{} {tag}", row[2])]])).await?;
     }
     transaction.commit().await.map(drop)
 }
 
-/// The marks of the transfers that have committed. Between them it reads: the sum is right, and no list has lost anything.
-async fn teller(client: LocalClient, name: u64, stops: &AtomicBool, commits: &AtomicU64) -> Vec<String> {
+/// Runs transfers and returns the tags of those that committed. Between transfers it checks that the sum is correct and that no list has lost an element.
+async fn run_transfers(client: LocalClient, name: u64, stop: &AtomicBool, commits: &AtomicU64) -> Vec<String> {
     let (mut committed, mut seen) = (Vec::new(), vec![String::new(); ACCOUNTS as usize]);
-    for number in (0..).take_while(|_| !stops.load(Relaxed)) {
-        let (transaction, mark) =
+    for number in (0..).take_while(|_| !stop.load(Relaxed)) {
+        let (transaction, tag) =
             (eventually("a leader", async || client.begin().await.ok()).await, format!("{name}.{number}"));
         if let Ok(all) = transaction.scan("bank", &[], &[], 0).await {
             assert_eq!(all.iter().map(|row| row[1].as_ref().unwrap().parse::<i64>().unwrap()).sum::<i64>(), 0);
@@ -39,17 +39,17 @@ async fn teller(client: LocalClient, name: u64, stops: &AtomicBool, commits: &At
                 *before = list;
             }
         }
-        let has_committed = match transfer(&transaction, (name + number) % ACCOUNTS, &mark).await {
+        let has_committed = match transfer(&transaction, (name + number) % ACCOUNTS, &tag).await {
             Err(error) if error.reason == Reason::OutcomeUnknown => {
-                // A commit that never arrived leaves it open.
-                let ended = async || {
+                // A commit request that never arrived leaves the transaction open.
+                let finished = async || {
                     transaction
                         .rollback()
                         .await
                         .err()
                         .map_or(Some(()), |error| (error.reason == Reason::AlreadyCommitted).then_some(()))
                 };
-                eventually("it has ended", ended).await;
+                eventually("it has ended", finished).await;
                 matches!(
                     eventually("its outcome", async || transaction.outcome().await.ok()).await,
                     TransactionOutcome::Committed(_)
@@ -62,7 +62,7 @@ async fn teller(client: LocalClient, name: u64, stops: &AtomicBool, commits: &At
             Ok(()) => true,
         };
         commits.fetch_add(has_committed.into(), Relaxed);
-        committed.extend(has_committed.then_some(mark));
+        committed.extend(has_committed.then_some(tag));
     }
     committed
 }
@@ -73,8 +73,8 @@ async fn sums_and_lists_outlive_kills_of_the_leader_and_the_tablets() {
     let (mut daemon, client) = started(&format!("[replica]\nkind = 'grpc'\n{}", entries("replica", port))).await;
     client.create_table("bank", columns("id int*, balance int, list text")).await.unwrap();
     put(&client, "bank", &rows((0..ACCOUNTS).map(|id| [id.to_string(), "0".into(), String::new()]))).await;
-    let (stops, commits) = (AtomicBool::new(false), AtomicU64::new(0));
-    let tellers = futures::future::join_all((0..4).map(|name| teller(client.clone(), name, &stops, &commits)));
+    let (stop, commits) = (AtomicBool::new(false), AtomicU64::new(0));
+    let clients = futures::future::join_all((0..4).map(|name| run_transfers(client.clone(), name, &stop, &commits)));
     let kills = async {
         for round in 1..=9 {
             eventually("more commits", async || (commits.load(Relaxed) >= round * 15).then_some(())).await;
@@ -83,15 +83,15 @@ async fn sums_and_lists_outlive_kills_of_the_leader_and_the_tablets() {
             victim.kill();
             victim.start();
         }
-        stops.store(true, Relaxed);
+        stop.store(true, Relaxed);
     };
-    let mut wanted: Vec<String> = tokio::join!(tellers, kills).0.concat();
-    wanted.extend(wanted.clone());
-    wanted.sort();
+    let mut expected: Vec<String> = tokio::join!(clients, kills).0.concat();
+    expected.extend(expected.clone());
+    expected.sort();
     let all = eventually("a read", async || client.transaction("").scan("bank", &[], &[], 0).await.ok()).await;
-    let mut marks: Vec<&str> = all.iter().flat_map(|row| row[2].as_ref().unwrap().split_whitespace()).collect();
-    marks.sort_unstable();
-    assert_eq!(marks, wanted, "each commit stands in two lists, and nothing else");
+    let mut tags: Vec<&str> = all.iter().flat_map(|row| row[2].as_ref().unwrap().split_whitespace()).collect();
+    tags.sort_unstable();
+    assert_eq!(tags, expected, "each commit stands in two lists, and nothing else");
     let is_clean = |metrics: &String| {
         metrics.lines().filter(|line| line.starts_with("untorn_provisional_records{")).all(|line| line.ends_with(" 0"))
     };
@@ -106,7 +106,7 @@ async fn sums_and_lists_outlive_kills_of_the_leader_and_the_tablets() {
 async fn they_are_read_with_replicated_tables_and_wait_for_no_source() {
     let (mut server, replica) = tokio::join!(Postgres::start(), Postgres::start());
     server.execute("CREATE TABLE t AS SELECT 1 id, 10 n; ALTER TABLE t ADD PRIMARY KEY (id); CREATE PUBLICATION untorn FOR ALL TABLES").await;
-    // The source comes when there are commits already.
+    // The source is added when there are already local commits.
     let (mut daemon, client) = started("").await;
     client.create_table("notes", columns("id int*")).await.unwrap();
     put(&client, "notes", &rows([[1]])).await;
@@ -149,7 +149,7 @@ async fn they_are_read_with_replicated_tables_and_wait_for_no_source() {
     refused(client.begin().await, Reason::PostgresReplica, "has tables of its own");
 }
 
-/// The second replica comes when the first has restarted and collected, and follows a large transaction, a drop and a new table.
+/// Starts a second replica after the first has restarted and collected garbage. It must follow a large transaction, a dropped table and a new table.
 async fn follow(mut first: Daemon, client: LocalClient, source: &str) {
     client.create_table("t", columns("id numeric*, note text")).await.unwrap();
     for round in 0..5 {
@@ -159,7 +159,7 @@ async fn follow(mut first: Daemon, client: LocalClient, source: &str) {
     first.kill();
     first.start();
     let (client, mut second) = (client_of(&first).await, Daemon::new(&format!("[source]\nkind = 'cdc'\n{source}")));
-    let checked = second.configured(&["check", "--connect"]);
+    let checked = second.config_command(&["check", "--connect"]);
     assert!(checked.status.success(), "{checked:?}");
     second.start();
     let sorted = |daemon: &Daemon| {
@@ -210,7 +210,7 @@ async fn tablet_servers_are_a_source() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_source_that_comes_after_local_commits_is_shown_whole_or_not_at_all() {
+async fn a_source_that_is_added_after_local_commits_becomes_visible_atomically() {
     let ((first, upstream), (mut second, client)) = tokio::join!(started(""), started("[local]\nschema = 'mine'\n"));
     for client in [&upstream, &client] {
         client.create_table("t", columns("id int*")).await.unwrap();
@@ -222,7 +222,7 @@ async fn a_source_that_comes_after_local_commits_is_shown_whole_or_not_at_all() 
         first.admin_url()
     ));
     second.start();
-    // The first commits nothing more.
-    let shown = eventually("the copy", async || client.transaction("").scan("local.t", &[], &[], 0).await.ok()).await;
-    assert_eq!(shown.len(), 100);
+    // The first daemon commits nothing more.
+    let visible = eventually("the copy", async || client.transaction("").scan("local.t", &[], &[], 0).await.ok()).await;
+    assert_eq!(visible.len(), 100);
 }

@@ -1,4 +1,4 @@
-//! LocalService as its clients meet it: ranges, batches, the ends of transactions, collection, and what it refuses.
+//! LocalService from a client's point of view: ranges, batches, transaction outcomes, garbage collection, and rejected requests.
 
 use crate::support::daemon::json_lines;
 use crate::support::local::{columns, eventually, in_process, put, refused, rows, started};
@@ -41,7 +41,7 @@ async fn ranges_follow_the_keys_types_over_all_tablets_and_pages() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_wrong_is_named_and_the_transaction_goes_on() {
+async fn errors_are_explicit_and_the_transaction_continues() {
     let (daemon, client) = started("[local]\nmemory = '20MiB'\n").await;
     refused(client.create_table("t", columns("id int")).await, BadRequest, "needs a key");
     refused(client.create_table("t", columns("id point*")).await, BadRequest, "it has bool, int2");
@@ -54,12 +54,12 @@ async fn what_is_wrong_is_named_and_the_transaction_goes_on() {
     refused(client.drop_table("u").await, UnknownTable, "\"u\"");
 
     let transaction = client.begin().await.unwrap();
-    let one = async |row: [&str; 3]| transaction.put("t", &rows([["fine", "1", ""], row])).await;
-    refused(one(["a", "x", ""]).await, BadValue, "\"x\", in column \"small\" of local.t");
-    refused(one(["a", "40000", ""]).await, OutOfRange, "int2");
-    refused(one(["a\0", "1", ""]).await, BadValue, "zero byte");
-    refused(one([&"k".repeat(LOCAL_KEY_BYTES_MAX + 1), "1", ""]).await, TooLarge, "a key");
-    refused(one(["a", "1", &"v".repeat(LOCAL_ROW_BYTES_MAX)]).await, TooLarge, "a row");
+    let put_row = async |row: [&str; 3]| transaction.put("t", &rows([["fine", "1", ""], row])).await;
+    refused(put_row(["a", "x", ""]).await, BadValue, "\"x\", in column \"small\" of local.t");
+    refused(put_row(["a", "40000", ""]).await, OutOfRange, "int2");
+    refused(put_row(["a\0", "1", ""]).await, BadValue, "zero byte");
+    refused(put_row([&"k".repeat(LOCAL_KEY_BYTES_MAX + 1), "1", ""]).await, TooLarge, "a key");
+    refused(put_row(["a", "1", &"v".repeat(LOCAL_ROW_BYTES_MAX)]).await, TooLarge, "a row");
     refused(transaction.put("t", &[vec![None, None, Some("")]]).await, NullValue, "\"id\"");
     refused(transaction.put("t", &rows([["a"]])).await, BadRequest, "3 columns");
     refused(transaction.get("t", &["a", "b"]).await, BadRequest, "1 columns");
@@ -69,10 +69,10 @@ async fn what_is_wrong_is_named_and_the_transaction_goes_on() {
     let (longest, large) = ("ä".repeat(LOCAL_KEY_BYTES_MAX / 2), "v".repeat(LOCAL_ROW_BYTES_MAX - LOCAL_KEY_BYTES_MAX));
     let row = vec![Some(longest.clone()), None, Some(large.clone())];
     transaction.insert("t", std::slice::from_ref(&row)).await.unwrap();
-    refused(one(["b", "1", &large]).await, Exhausted, "local.memory");
-    let passing = client.begin().await.unwrap();
-    passing.delete("t", &["b"]).await.expect("a call that is refused claims nothing");
-    passing.rollback().await.unwrap();
+    refused(put_row(["b", "1", &large]).await, Exhausted, "local.memory");
+    let short_lived = client.begin().await.unwrap();
+    short_lived.delete("t", &["b"]).await.expect("a call that is refused claims nothing");
+    short_lived.rollback().await.unwrap();
     let other = client.begin().await.unwrap();
     let conflict = refused(other.delete("t", &[&longest]).await, Conflict, &transaction.id).conflict.unwrap();
     assert_eq!(conflict.1.as_ref(), Some(&transaction.id));
@@ -84,10 +84,10 @@ async fn what_is_wrong_is_named_and_the_transaction_goes_on() {
         "untorn_local_open_transactions 0",
         "untorn_local_transactions_total{status=\"conflict\"} 1",
     ] {
-        assert!(metrics.lines().any(|shown| shown == line), "{line} is not in {metrics}");
+        assert!(metrics.lines().any(|actual| actual == line), "{line} is not in {metrics}");
     }
 
-    // A table that is dropped stays for the snapshots that have it, and takes no commit.
+    // A dropped table stays readable for the snapshots that include it, but writes to it can no longer commit.
     let (reader, writer) = (client.begin().await.unwrap(), client.begin().await.unwrap());
     writer.put("t", &rows([["c", "1", ""]])).await.unwrap();
     client.drop_table("t").await.unwrap();
@@ -183,15 +183,15 @@ async fn versions_are_collected_but_for_those_that_a_snapshot_needs() {
         };
         times.push(time);
     }
-    let told = String::from_utf8(daemon.ask(&["trim"]).stdout).unwrap();
+    let stdout = String::from_utf8(daemon.admin_command(&["trim"]).stdout).unwrap();
     assert!(
-        told.contains("collected 0 versions")
-            && told.contains(&format!("39 more are pinned\n  by transaction {}", reader.id)),
-        "{told}"
+        stdout.contains("collected 0 versions")
+            && stdout.contains(&format!("39 more are pinned\n  by transaction {}", reader.id)),
+        "{stdout}"
     );
     assert_eq!(reader.scan("t", &[], &[], 0).await.unwrap(), rows([[1, 0], [2, 0]]));
     reader.rollback().await.unwrap();
-    let trimmed = json_lines(&daemon.ask(&["trim", "--format", "json"])).pop().unwrap();
+    let trimmed = json_lines(&daemon.admin_command(&["trim", "--format", "json"])).pop().unwrap();
     assert_eq!((&trimmed["recent"], &trimmed["pinned"]), (&1.into(), &0.into()), "{trimmed}");
 
     let past = client.begin_at(Some(times[37])).await.unwrap();
@@ -205,10 +205,10 @@ async fn versions_are_collected_but_for_those_that_a_snapshot_needs() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commits_go_on_when_the_clock_goes_back_unless_it_is_too_far() {
-    let (behind, folder) = (Arc::new(AtomicU64::new(0)), tempfile::tempdir().unwrap());
-    let (real, seconds) = (Host::default().clock, Arc::clone(&behind));
+    let (offset_seconds, dir) = (Arc::new(AtomicU64::new(0)), tempfile::tempdir().unwrap());
+    let (real, seconds) = (Host::default().clock, Arc::clone(&offset_seconds));
     let clock = Clock::new(move || HybridTime::from_micros(real.now().micros() - seconds.load(Relaxed) * 1_000_000));
-    let (_applier, tables) = in_process(folder.path(), Host { clock, ..Host::default() }, Default::default()).await;
+    let (_applier, tables) = in_process(dir.path(), Host { clock, ..Host::default() }, Default::default()).await;
     let table = AnyTable::Local(tables.create_table("t", columns("id int*")).await.unwrap());
     let commit = async || {
         let transaction = tables.begin(ScanAt::Safe)?;
@@ -216,14 +216,14 @@ async fn commits_go_on_when_the_clock_goes_back_unless_it_is_too_far() {
         Ok((transaction.id().await?, transaction.commit().await?))
     };
     let first = commit().await.unwrap();
-    behind.store(200, Relaxed);
+    offset_seconds.store(200, Relaxed);
     let second = commit().await.unwrap();
     assert!(second.0 > first.0 && second.1 > first.1);
-    behind.store(3_600, Relaxed);
+    offset_seconds.store(3_600, Relaxed);
     refused(commit().await, ClockOffset, "local.max_clock_offset is 300 s");
     assert!(
         tables.begin(ScanAt::Safe).unwrap().get(&table, &table.key(&["1".into()]).unwrap()).await.unwrap().is_some()
     );
-    behind.store(0, Relaxed);
+    offset_seconds.store(0, Relaxed);
     assert!(commit().await.unwrap().0 > second.0);
 }

@@ -1,4 +1,4 @@
-//! Values of tables of one's own are printed, refused and ordered as PostgreSQL does it.
+//! Values in local tables are printed, rejected and ordered as in PostgreSQL.
 
 use crate::support::local::{columns, put, started};
 use crate::support::postgres::Postgres;
@@ -12,7 +12,7 @@ const TIMES: &str = "2026-12-23|2026-1-2|2024-02-29 23:59|2026-02-29|2026-13-01|
     2026-12-23 08:40:11.000|2026-12-23 08:40:11+1|infinity|-Infinity||soon";
 const TEXTS: &str = "|a|A|ab|ab |ab   |abc|abcd|ä€x|a\\b|a'b\"|\n";
 
-/// Each type with its inputs, between bars.
+/// Each type with its inputs, separated by `|`.
 const TYPES: [(&str, &str); 23] = [
     ("smallint", NUMBERS),
     ("INTEGER", NUMBERS),
@@ -51,24 +51,24 @@ async fn values_and_their_order_are_postgresqls() {
     let session = server.connect().await;
     session.batch_execute("SET TimeZone = 'UTC'").await.unwrap();
     for (number, (name, inputs)) in TYPES.into_iter().enumerate() {
-        let (of, table, mut taken) = (ColumnType::named(name).unwrap(), format!("t{number}"), Vec::new());
+        let (column_type, table, mut accepted) = (ColumnType::named(name).unwrap(), format!("t{number}"), Vec::new());
         session.batch_execute(&format!("CREATE TABLE {table} (v {name})")).await.unwrap();
         for input in inputs.split('|') {
             let inserted = session
                 .simple_query(&format!("INSERT INTO {table} VALUES ('{}') RETURNING v", input.replace('\'', "''")))
                 .await;
-            let theirs = inserted.ok().and_then(|answers| {
-                answers.into_iter().find_map(|answer| match answer {
+            let theirs = inserted.ok().and_then(|messages| {
+                messages.into_iter().find_map(|message| match message {
                     tokio_postgres::SimpleQueryMessage::Row(row) => row.get(0).map(str::to_owned),
                     _ => None,
                 })
             });
-            assert_eq!(of.canonical(input.as_bytes(), false).ok().map(String::from), theirs, "{input:?} as {name}");
-            taken.extend(theirs.map(|_| vec![Some(input.to_owned())]));
+            assert_eq!(column_type.canonical(input.as_bytes(), false).ok().map(String::from), theirs, "{input:?} as {name}");
+            accepted.extend(theirs.map(|_| vec![Some(input.to_owned())]));
         }
-        if of.has_order() {
-            client.create_table(&table, columns(&format!("v {of}*"))).await.unwrap();
-            put(&client, &table, &taken).await;
+        if column_type.has_order() {
+            client.create_table(&table, columns(&format!("v {column_type}*"))).await.unwrap();
+            put(&client, &table, &accepted).await;
             let ours: Vec<String> = client
                 .transaction("")
                 .scan(&table, &[], &[], 0)

@@ -1,4 +1,4 @@
-//! The transaction log at real servers.
+//! The transaction log on real servers.
 
 use crate::support::log_server::{LogKind, LogServer, log_config};
 use crate::support::process::free_port;
@@ -39,28 +39,28 @@ async fn conforms(kind: LogKind) {
             }
         }
     }
-    gives_the_verdicts_of_compare_and_set(&fresh(server).await).await;
-    of_rivals_one_takes_over_and_has_all_that_was_acknowledged(&fresh(server).await).await;
+    behaves_like_compare_and_set(&fresh(server).await).await;
+    one_contender_takes_over_and_has_all_acknowledged_entries(&fresh(server).await).await;
     heartbeats_are_seen_without_taking_the_log(&fresh(server).await).await;
     what_was_acknowledged_outlives_the_server(&fresh(server).await, server).await;
-    if kind != LogKind::Folder {
+    if kind != LogKind::Directory {
         let nowhere = server.section("log").replace(&server.address, &format!("127.0.0.1:{}", free_port()));
-        refuses(&nowhere, "check its address in [log]").await;
+        assert_refused(&nowhere, "check its address in [log]").await;
     }
 }
 
-/// Owners that know nothing of each other, each going on from what it believes.
-async fn gives_the_verdicts_of_compare_and_set(storage: &Shared) {
+/// Several owners that are unaware of each other act on their own last known state. Every result must match that of an in-memory log.
+async fn behaves_like_compare_and_set(storage: &Shared) {
     let (random, mut model) = (&mut SmallRng::seed_from_u64(1), MemoryLog::default());
     let mut owners = [(); 3].map(|()| (storage.log(), Epoch(0), LogPosition(0)));
     for step in 0..200 {
         let (log, epoch, last) = &mut owners[random.random_range(0..3)];
         let (action, bytes) =
             (if *epoch == Epoch(0) { 0 } else { random.random_range(0..12) }, Bytes::from(step.to_string()));
-        let mut verdicts = Vec::new();
-        let (held, at) = (*epoch, *last);
+        let mut results = Vec::new();
+        let (own_epoch, at) = (*epoch, *last);
         for log in [log.as_mut(), &mut model as &mut dyn TransactionLog] {
-            verdicts.push(match action {
+            results.push(match action {
                 0 => format!(
                     "{:?}",
                     log.open("owner")
@@ -71,28 +71,28 @@ async fn gives_the_verdicts_of_compare_and_set(storage: &Shared) {
                 1 | 2 => format!(
                     "{:?}",
                     (
-                        log.write_snapshot(held, Snapshot { position: at, state: bytes.clone() }).await,
-                        log.trim(held, at).await
+                        log.write_snapshot(own_epoch, Snapshot { position: at, state: bytes.clone() }).await,
+                        log.trim(own_epoch, at).await
                     )
                 ),
                 3 => format!("{:?}", (log.read_snapshot().await, log.read(at, usize::MAX).await)),
-                4 => format!("{:?}", log.append(at, held, bytes.clone()).await),
-                _ => format!("{:?}", log.append(at.next(), held, bytes.clone()).await.inspect(|at| *last = *at)),
+                4 => format!("{:?}", log.append(at, own_epoch, bytes.clone()).await),
+                _ => format!("{:?}", log.append(at.next(), own_epoch, bytes.clone()).await.inspect(|at| *last = *at)),
             });
         }
-        assert_eq!(verdicts[0], verdicts[1], "step {step}");
+        assert_eq!(results[0], results[1], "step {step}");
     }
 }
 
-/// An owner keeps appending while three take over at once.
-async fn of_rivals_one_takes_over_and_has_all_that_was_acknowledged(storage: &Shared) {
+/// An owner keeps appending while three contenders try to take over at once.
+async fn one_contender_takes_over_and_has_all_acknowledged_entries(storage: &Shared) {
     let mut owner = storage.log();
     let mut opened = owner.open_after("owner", None).await.unwrap();
     for _ in 0..8 {
         let acknowledged = Cell::new(opened.last);
         let appending = async {
             for count in 0.. {
-                // Each rival reads all of it, and the mock cluster serves one record a request.
+                // Each contender reads the entire log, and the mock cluster serves one record per request.
                 if count > 50 {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
@@ -102,12 +102,12 @@ async fn of_rivals_one_takes_over_and_has_all_that_was_acknowledged(storage: &Sh
                 }
             }
         };
-        let rival = async |mut log: Box<dyn TransactionLog>| match log.open_after("rival", Some(opened.epoch)).await {
+        let contend = async |mut log: Box<dyn TransactionLog>| match log.open_after("rival", Some(opened.epoch)).await {
             Err(LogError::Fenced { .. }) => None,
             won => Some((log, won.unwrap())),
         };
-        let ((), rivals) = tokio::join!(appending, join_all([(); 3].map(|()| rival(storage.log()))));
-        let mut winners = Vec::from_iter(rivals.into_iter().flatten());
+        let ((), contenders) = tokio::join!(appending, join_all([(); 3].map(|()| contend(storage.log()))));
+        let mut winners = Vec::from_iter(contenders.into_iter().flatten());
         assert_eq!(winners.len(), 1);
         (owner, opened) = winners.remove(0);
         assert_eq!(opened.last, acknowledged.get());
@@ -116,13 +116,13 @@ async fn of_rivals_one_takes_over_and_has_all_that_was_acknowledged(storage: &Sh
 
 async fn heartbeats_are_seen_without_taking_the_log(storage: &Shared) {
     let [mut one, mut other] = [(); 2].map(|()| watch(&storage.0).unwrap().unwrap());
-    assert_eq!(one.look().await.unwrap(), Default::default());
+    assert_eq!(one.poll().await.unwrap(), Default::default());
     for (daemon, heartbeat) in [("a", "1"), ("b", "2"), ("a", "3")] {
-        other.beat(daemon, heartbeat.into()).await.unwrap();
+        other.put_heartbeat(daemon, heartbeat.into()).await.unwrap();
     }
-    other.forget("b").await.unwrap();
+    other.remove_heartbeat("b").await.unwrap();
     storage.log().open_after("a", None).await.unwrap();
-    let seen = one.look().await.unwrap();
+    let seen = one.poll().await.unwrap();
     assert_eq!((seen.owner, seen.heartbeats), (Some((Epoch(1), "a".into())), [("a".into(), "3".into())].into()));
 }
 
@@ -143,12 +143,12 @@ async fn what_was_acknowledged_outlives_the_server(storage: &Shared, server: &mu
     assert_eq!(Vec::from_iter(entries.into_iter().map(|record| record.entry)), ["before", "after"]);
 }
 
-async fn refuses(section: &str, words: &str) {
-    let said = engine(log_config(section)).unwrap().open("owner").await.unwrap_err().to_string();
-    assert!(said.contains(words), "{said}");
+async fn assert_refused(section: &str, expected: &str) {
+    let message = engine(log_config(section)).unwrap().open("owner").await.unwrap_err().to_string();
+    assert!(message.contains(expected), "{message}");
 }
 
-/// Appends so many MiB, with a snapshot and a trim after each if asked to.
+/// Appends `mib` MiB. If `trims` is set, writes a snapshot and trims the log after each MiB.
 async fn fill(section: &str, mib: u64, trims: bool) -> Result<(), LogError> {
     let (mut log, entry) = (engine(log_config(section))?, Bytes::from(vec![7; 256 << 10]));
     let epoch = log.open("owner").await?.epoch;
@@ -178,8 +178,8 @@ async fn s3_conforms() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_folder_of_objects_conforms() {
-    conforms(LogKind::Folder).await;
+async fn a_directory_of_objects_conforms() {
+    conforms(LogKind::Directory).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -188,7 +188,7 @@ async fn kafka_conforms() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn postgresql_stays_small_and_says_what_is_wrong() {
+async fn postgresql_stays_small_and_reports_errors() {
     let server = LogServer::start(LogKind::Postgres).await;
     let postgres = server.postgres.as_ref().unwrap();
     fill(&server.section("log"), 24, true).await.unwrap();
@@ -197,50 +197,50 @@ async fn postgresql_stays_small_and_says_what_is_wrong() {
         ["t"]
     );
     postgres.execute("CREATE ROLE guest LOGIN; CREATE SCHEMA blog; CREATE TABLE blog.entry (title text)").await;
-    refuses(&server.section("blog"), "write another log.name").await;
+    assert_refused(&server.section("blog"), "write another log.name").await;
     for name in ["log", "new"] {
-        refuses(&server.section(name).replace("postgres@", "guest@"), "let the user own the schema").await;
+        assert_refused(&server.section(name).replace("postgres@", "guest@"), "let the user own the schema").await;
     }
-    refuses(&server.section("log").replace("postgres@", "nobody@"), "check the user").await;
-    refuses(&server.section("log").replace("/postgres?", "/other?"), "create the database").await;
+    assert_refused(&server.section("log").replace("postgres@", "nobody@"), "check the user").await;
+    assert_refused(&server.section("log").replace("/postgres?", "/other?"), "create the database").await;
     postgres.execute("UPDATE log.head SET manifest = set_byte(manifest, 4, 200)").await;
-    refuses(&server.section("log"), "newer").await;
+    assert_refused(&server.section("log"), "newer").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn etcd_stays_below_its_quota_and_nospace_is_named() {
     let server = LogServer::start_with(LogKind::Etcd, &["--quota-backend-bytes=33554432"]).await;
     fill(&server.section("trimmed"), 48, true).await.unwrap();
-    let said = fill(&server.section("growing"), 128, false).await.unwrap_err().to_string();
-    assert!(said.contains("alarm disarm"), "{said}");
+    let message = fill(&server.section("growing"), 128, false).await.unwrap_err().to_string();
+    assert!(message.contains("alarm disarm"), "{message}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_bucket_stays_small_and_says_what_is_wrong() {
+async fn a_bucket_stays_small_and_reports_errors() {
     let server = LogServer::start(LogKind::S3).await;
-    let (section, objects) = (server.section("log"), server.folder.path().join("data/logs/log"));
+    let (section, objects) = (server.section("log"), server.dir.path().join("data/logs/log"));
     fill(&section, 6, true).await.unwrap();
-    let count = |folder| std::fs::read_dir(objects.join(folder)).map_or(0, Iterator::count);
+    let count = |dir| std::fs::read_dir(objects.join(dir)).map_or(0, Iterator::count);
     assert_eq!(["entry", "part", "root"].map(count), [0, 1, 4]);
-    refuses(&section.replace("s3://logs", "s3://others"), "create the bucket").await;
-    std::fs::write(server.folder.path().join("password"), "wrong").unwrap();
-    refuses(&section, "check log.user and log.password_file").await;
+    assert_refused(&section.replace("s3://logs", "s3://others"), "create the bucket").await;
+    std::fs::write(server.dir.path().join("password"), "wrong").unwrap();
+    assert_refused(&section, "check log.user and log.password_file").await;
 
-    // A store that lists nothing, and takes every put.
+    // An object store that lists nothing and accepts every PUT.
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let careless = section.replace(&server.address, &listener.local_addr().unwrap().to_string());
     let routes = axum::Router::new().fallback(async |_: Bytes| ([("etag", "\"1\"")], "<ListBucketResult/>"));
     tokio::spawn(axum::serve(listener, routes).into_future());
-    refuses(&careless, "no conditional put").await;
-    let beaten = watch(&log_config(&careless)).unwrap().unwrap().beat("a", "1".into()).await;
-    assert!(matches!(beaten, Err(LogError::Unfit(_))), "{beaten:?}");
+    assert_refused(&careless, "no conditional put").await;
+    let heartbeat_result = watch(&log_config(&careless)).unwrap().unwrap().put_heartbeat("a", "1".into()).await;
+    assert!(matches!(heartbeat_result, Err(LogError::Unusable(_))), "{heartbeat_result:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_topic_that_is_missing_or_has_two_partitions_is_refused() {
     let (mut server, name) = (LogServer::start(LogKind::Kafka).await, format!("wide{}", rand::random::<u32>()));
     server.fresh().await;
-    refuses(&server.section(&name), "--create --topic").await;
+    assert_refused(&server.section(&name), "--create --topic").await;
     server.create_topic(&name, 2).await;
-    refuses(&server.section(&name), "has 2 partitions").await;
+    assert_refused(&server.section(&name), "has 2 partitions").await;
 }

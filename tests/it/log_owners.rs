@@ -1,4 +1,4 @@
-//! Two processes and one log: the newer owner fences the older, or is told who holds the log.
+//! Two processes open one transaction log: the newer owner fences the older, or gets an error that names the current owner.
 
 use bytes::Bytes;
 use std::io::{BufRead, BufReader};
@@ -7,61 +7,61 @@ use std::process::{Child, Command, Stdio};
 use untorn::record::Epoch;
 use untorn::txn_log::{EngineConfig, LogError, TransactionLog, engine};
 
-/// Set for the process that appends: the engine's name and its folder.
+/// Environment variables for the child process that appends: the engine's name and its directory.
 const ENGINE: &str = "UNTORN_LOG_OWNER_ENGINE";
-const FOLDER: &str = "UNTORN_LOG_OWNER_FOLDER";
+const DIRECTORY: &str = "UNTORN_LOG_OWNER_FOLDER";
 
-/// The engine of that name in a folder.
-pub(super) fn log(name: &str, folder: &Path) -> Box<dyn TransactionLog> {
+/// Returns a transaction log of the engine `name` in `dir`.
+pub(super) fn log(name: &str, dir: &Path) -> Box<dyn TransactionLog> {
     let config = match name {
-        "sled" => EngineConfig::Sled { dir: folder.join("log") },
-        "sqlite" => EngineConfig::Sqlite { file: folder.join("log.sqlite") },
+        "sled" => EngineConfig::Sled { dir: dir.join("log") },
+        "sqlite" => EngineConfig::Sqlite { file: dir.join("log.sqlite") },
         other => panic!("no engine {other}"),
     };
     engine(config).unwrap()
 }
 
-/// The first owner. It appends until it is fenced. Not a test by itself.
+/// The first owner, which appends until it is fenced. Not a test by itself.
 #[tokio::test]
 #[ignore = "runs as the child of the other tests"]
 async fn first_owner() {
-    let mut log = log(&std::env::var(ENGINE).unwrap(), Path::new(&std::env::var(FOLDER).unwrap()));
+    let mut log = log(&std::env::var(ENGINE).unwrap(), Path::new(&std::env::var(DIRECTORY).unwrap()));
     let opened = log.open("the first").await.unwrap();
     let mut last = opened.last;
     loop {
         match log.append(last.next(), opened.epoch, Bytes::from_static(b"the first's")).await {
             Ok(position) => last = position,
-            Err(LogError::Fenced { held }) => return println!("\nfenced {}", held.0),
+            Err(LogError::Fenced { current }) => return println!("\nfenced {}", current.0),
             Err(error) => panic!("{error}"),
         }
         println!("\nentry {}", last.0);
     }
 }
 
-/// Starts the first owner, and waits until it has appended a little.
-fn start(name: &str, folder: &Path) -> (Child, impl Iterator<Item = (String, u64)> + use<>) {
+/// Starts the first owner, and waits until it has appended a few entries.
+fn start(name: &str, dir: &Path) -> (Child, impl Iterator<Item = (String, u64)> + use<>) {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args(["log_owners::first_owner", "--exact", "--ignored", "--nocapture"])
         .env(ENGINE, name)
-        .env(FOLDER, folder)
+        .env(DIRECTORY, dir)
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    let mut said = BufReader::new(child.stdout.take().unwrap()).lines().filter_map(|line| {
+    let mut events = BufReader::new(child.stdout.take().unwrap()).lines().filter_map(|line| {
         let line = line.unwrap();
         let (what, number) = line.split_once(' ')?;
         Some((what.to_owned(), number.parse().ok()?))
     });
-    assert!(said.any(|(what, number)| what == "entry" && number >= 5), "the first owner never appended");
-    (child, said)
+    assert!(events.any(|(what, number)| what == "entry" && number >= 5), "the first owner never appended");
+    (child, events)
 }
 
 #[tokio::test]
 async fn a_second_process_fences_the_first_in_sqlite() {
-    let folder = tempfile::tempdir().unwrap();
-    let (mut first, mut said) = start("sqlite", folder.path());
-    let mut log = log("sqlite", folder.path());
-    // The first one writes without a pause, and may hold the file's lock for as long as anybody waits for it.
+    let dir = tempfile::tempdir().unwrap();
+    let (mut first, mut events) = start("sqlite", dir.path());
+    let mut log = log("sqlite", dir.path());
+    // The first owner writes continuously, and may hold the file lock for longer than the second one waits for it.
     let opened = loop {
         match log.open("the second").await {
             Err(LogError::Unavailable(_)) => {}
@@ -70,7 +70,7 @@ async fn a_second_process_fences_the_first_in_sqlite() {
     };
     assert_eq!(opened.epoch, Epoch(2));
     log.append(opened.last.next(), opened.epoch, Bytes::from_static(b"the second's")).await.unwrap();
-    let last = said.by_ref().take_while(|(what, _)| what != "fenced").last();
+    let last = events.by_ref().take_while(|(what, _)| what != "fenced").last();
     assert!(last.is_none_or(|(_, entry)| entry <= opened.last.0), "the first owner went on after the takeover");
     assert!(first.wait().unwrap().success());
     let epochs: Vec<_> = log.read(opened.last, usize::MAX).await.unwrap().iter().map(|record| record.epoch.0).collect();
@@ -78,15 +78,15 @@ async fn a_second_process_fences_the_first_in_sqlite() {
 }
 
 #[tokio::test]
-async fn sled_says_who_holds_it_and_is_free_after_a_kill() {
-    let folder = tempfile::tempdir().unwrap();
-    let (mut first, mut said) = start("sled", folder.path());
-    // The pipe is read on, so that the first owner goes on appending.
-    let reader = std::thread::spawn(move || said.by_ref().last());
-    let mut log = log("sled", folder.path());
-    let answer = log.open("the second").await;
-    let holder = format!("the first (process {})", first.id());
-    assert!(matches!(&answer, Err(LogError::Unavailable(what)) if what.contains(&holder)), "{answer:?}");
+async fn sled_reports_its_owner_and_is_free_after_a_kill() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut first, mut events) = start("sled", dir.path());
+    // Keep draining the pipe, so that the first owner continues to append.
+    let reader = std::thread::spawn(move || events.by_ref().last());
+    let mut log = log("sled", dir.path());
+    let result = log.open("the second").await;
+    let owner = format!("the first (process {})", first.id());
+    assert!(matches!(&result, Err(LogError::Unavailable(what)) if what.contains(&owner)), "{result:?}");
     first.kill().unwrap();
     let opened = log.open("the second").await.unwrap();
     first.wait().unwrap();

@@ -1,14 +1,14 @@
-//! A small ext4 of its own, whose power can be cut (`EXT4_IOC_SHUTDOWN`).
+//! A small dedicated ext4 file system on which a power cut can be simulated (`EXT4_IOC_SHUTDOWN`).
 
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// What the cut leaves of the file system's own journal.
+/// What happens to the file system's journal in a power cut.
 #[derive(Clone, Copy, Debug)]
 pub enum Cut {
-    /// What was in memory is written: sizes and names survive, data that was not synced does not.
+    /// The in-memory journal is written: file sizes and names survive, unsynced data does not.
     JournalFlushed = 1,
     /// Nothing that was in memory is written.
     NothingFlushed = 2,
@@ -17,21 +17,21 @@ pub enum Cut {
 /// A mounted loop device.
 pub struct LoopDisk {
     image: PathBuf,
-    /// Where it is mounted.
+    /// The mount point.
     pub mounted: PathBuf,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
-/// Cuts the power when told to.
+/// A process that cuts the power on request.
 pub struct PowerSwitch(Child);
 
 impl PowerSwitch {
-    /// Begins to cut the power, without waiting until it is done.
+    /// Starts the power cut without waiting for it to complete.
     pub fn begin(&mut self) {
         drop(self.0.stdin.take());
     }
 
-    /// When it returns, nothing reaches the disk any more, and every call on it fails.
+    /// Cuts the power. After this returns, no write reaches the disk, and every call on it fails.
     pub fn cut(mut self) {
         self.begin();
         assert!(self.0.wait().unwrap().success(), "the power was not cut");
@@ -39,10 +39,10 @@ impl PowerSwitch {
 }
 
 impl LoopDisk {
-    /// An empty disk of so many bytes.
+    /// Creates and mounts an empty disk of size `bytes`.
     pub fn new(bytes: u64) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = Self { image: folder.path().join("image"), mounted: folder.path().join("mounted"), _folder: folder };
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Self { image: dir.path().join("image"), mounted: dir.path().join("mounted"), _dir: dir };
         std::fs::File::create(&disk.image).unwrap().set_len(bytes).unwrap();
         std::fs::create_dir(&disk.mounted).unwrap();
         run(Command::new("mkfs.ext4").arg("-q").arg(&disk.image));
@@ -50,7 +50,7 @@ impl LoopDisk {
         disk
     }
 
-    /// A process that waits to cut the power. The call is an ioctl, for which Python is the shortest safe way.
+    /// Starts a process that waits to cut the power. That takes an ioctl, and Python is the shortest way to call one without `unsafe`.
     pub fn power_switch(&self, cut: Cut) -> PowerSwitch {
         let ioctl = "import fcntl, os, struct, sys\n\
                      folder = os.open(sys.argv[1], os.O_RDONLY)\n\
@@ -77,7 +77,7 @@ impl LoopDisk {
             if Command::new("umount").arg(&self.mounted).stderr(Stdio::null()).status().unwrap().success() {
                 return run(Command::new("mount").args(["-o", "loop"]).arg(&self.image).arg(&self.mounted));
             }
-            // Somebody still has a file open.
+            // Some process still has a file open.
             std::thread::sleep(Duration::from_millis(20));
         }
         panic!("{} stays busy", self.mounted.display());

@@ -1,4 +1,4 @@
-//! The integration tests, in one binary: linking is what costs time.
+//! The integration tests. They share one binary because linking dominates the build time.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests: a call that fails is a failed test")]
 

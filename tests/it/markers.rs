@@ -1,4 +1,4 @@
-//! Applications without two-phase commit, on real servers.
+//! Marked transactions, for applications without two-phase commit, on real servers.
 
 use crate::support::daemon::{Daemon, json_lines, postgres_replica, source_of};
 use crate::support::postgres::{Postgres, execute};
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// Two servers with the accounts 0 to 49 and 100 to 149, all at 0. Their notes lie in TOAST, so updates leave them out.
+/// Starts two servers with the accounts 0 to 49 and 100 to 149, all with balance 0. Some notes are stored in TOAST, so updates omit them.
 async fn servers() -> Vec<Postgres> {
     let servers = futures::future::join_all([Postgres::start(), Postgres::start()]).await;
     for (first, server) in [0, 100].into_iter().zip(&servers) {
@@ -26,7 +26,7 @@ fn start(servers: &[Postgres], replica: &str) -> Daemon {
     daemon
 }
 
-/// The same servers once more, by other slots.
+/// Starts a second daemon on the same servers, with different slots.
 fn start_second(servers: &[Postgres], replica: &str) -> Daemon {
     let source = source_of(servers).replace("shard_", "second_");
     let mut daemon = Daemon::new(&format!("{source}[replica]\n{replica}\n"));
@@ -54,47 +54,47 @@ fn sum(daemon: &Daemon) -> Option<i64> {
     Some(rows(daemon)?.iter().map(|row| row.split(',').nth(1).unwrap().parse::<i64>().unwrap()).sum())
 }
 
-async fn until_sum(daemon: &Daemon, wanted: i64) {
-    daemon.until(&format!("the sum {wanted}"), || sum(daemon).filter(|sum| *sum == wanted)).await;
+async fn until_sum(daemon: &Daemon, expected: i64) {
+    daemon.until(&format!("the sum {expected}"), || sum(daemon).filter(|sum| *sum == expected)).await;
 }
 
 async fn until_equal(daemon: &Daemon, servers: &[Postgres]) {
     let all = futures::future::join_all(
         servers.iter().map(|server| server.execute("SELECT concat_ws(',', id, n, note) FROM t")),
     );
-    let mut wanted = all.await.concat();
-    wanted.sort();
-    daemon.until("the source's rows", || rows(daemon).filter(|rows| *rows == wanted)).await;
+    let mut expected = all.await.concat();
+    expected.sort();
+    daemon.until("the source's rows", || rows(daemon).filter(|rows| *rows == expected)).await;
 }
 
-async fn until_told(daemon: &Daemon, cause: &str, words: &str) {
-    daemon.until(words, || daemon.log().contains(words).then_some(())).await;
+async fn until_reported(daemon: &Daemon, cause: &str, message: &str) {
+    daemon.until(message, || daemon.log().contains(message).then_some(())).await;
     assert!(daemon.metrics().contains(&format!("untorn_marker_faults_total{{cause=\"{cause}\"}} 1\n")), "{cause}");
 }
 
-/// Transfers both ways until they are stopped, each with its second part ten transfers later.
+/// Runs transfers in both directions until stopped. Each transfer's second part commits ten transfers after its first.
 async fn transfer(sessions: Vec<tokio_postgres::Client>, stop: Arc<AtomicBool>) {
     let part = async |n: usize, part: usize| {
         let server = (n + part) % 2;
         let sql = add(server * 100 + (n * n + part * n / 3) % 47, if part == 1 { -(n as i64) } else { n as i64 });
         execute(&sessions[server], &marked(&n.to_string(), part, &sql)).await;
     };
-    let mut begun = 0;
-    while begun < 10 || !stop.load(Ordering::Relaxed) {
-        part(begun, 1).await;
-        if begun >= 10 {
-            part(begun - 10, 2).await;
+    let mut started = 0;
+    while started < 10 || !stop.load(Ordering::Relaxed) {
+        part(started, 1).await;
+        if started >= 10 {
+            part(started - 10, 2).await;
         }
-        begun += 1;
+        started += 1;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    for n in begun - 10..begun {
+    for n in started - 10..started {
         part(n, 2).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn marked_transfers_are_whole_from_the_first_read_on_and_through_kills() {
+async fn marked_transfers_are_atomic_from_the_first_read_on_and_through_kills() {
     let (servers, replica) = tokio::join!(servers(), Postgres::start());
     let stop = Arc::new(AtomicBool::new(false));
     let sessions = futures::future::join_all(servers.iter().map(Postgres::connect)).await;
@@ -117,7 +117,7 @@ async fn marked_transfers_are_whole_from_the_first_read_on_and_through_kills() {
     stop.store(true, Ordering::Relaxed);
     transfers.await.unwrap();
 
-    // Rows move both ways, one of them there and back, in transactions that wait for each other.
+    // Rows move in both directions, one of them there and back, in transactions that wait for each other.
     let [a, b] = &servers[..] else { unreachable!() };
     let (insert, delete) =
         (|id| format!("INSERT INTO t VALUES ({id}, 0, 'moved')"), |id| format!("DELETE FROM t WHERE id = {id}"));
@@ -146,35 +146,35 @@ async fn parts_that_are_missing_late_twice_or_wrong_are_named_and_counted() {
     for sql in [marked("lost", 1, &add(1, 1)), add(1, 10), add(2, 100)] {
         servers[0].execute(&sql).await;
     }
-    until_told(&ordered, "ignored", "replica.release").await;
+    until_reported(&ordered, "ignored", "replica.release").await;
     drop(ordered);
     until_sum(&daemon, 100).await;
     daemon.until_waits_for("lost", "part", None).await;
-    let says =
+    let is_explained =
         || daemon.explain("lost")[0].to_string().contains("lacks part 2 of 2; no part is given up").then_some(());
-    daemon.until("the server is missed", says).await;
+    daemon.until("the server is missed", is_explained).await;
     assert_eq!(sum(&daemon), Some(100));
     servers[1].start_server().await;
-    until_told(&daemon, "given-up", "lacks part 2 of 2, which is given up").await;
+    until_reported(&daemon, "given-up", "lacks part 2 of 2, which is given up").await;
     until_sum(&daemon, 111).await;
 
     let b = servers[1].connect().await;
     execute(&b, &marked("lost", 2, &add(101, -1))).await;
-    until_told(&daemon, "late", "came late").await;
-    let whole = r#"SELECT pg_logical_emit_message(true, 'untorn.part', '{"id": 7, "part": 1, "of": 1}')"#;
-    execute(&b, &format!("BEGIN; {whole}; ROLLBACK; BEGIN; {whole}; COMMIT; {}; {whole}", add(101, 1000))).await;
-    until_told(&daemon, "twice", "came twice").await;
+    until_reported(&daemon, "late", "came late").await;
+    let single_part = r#"SELECT pg_logical_emit_message(true, 'untorn.part', '{"id": 7, "part": 1, "of": 1}')"#;
+    execute(&b, &format!("BEGIN; {single_part}; ROLLBACK; BEGIN; {single_part}; COMMIT; {}; {single_part}", add(101, 1000))).await;
+    until_reported(&daemon, "twice", "came twice").await;
     execute(&b, &format!("{}; SELECT pg_logical_emit_message(true, 'untorn.part', 'x 1/2')", add(102, 1))).await;
-    until_told(&daemon, "wrong", "is not like").await;
+    until_reported(&daemon, "wrong", "is not like").await;
     execute(
         &b,
         &format!(
             "SELECT pg_logical_emit_message(false, 'outbox', '\\xff00'::bytea); {}",
-            whole.replace("true", "false")
+            single_part.replace("true", "false")
         ),
     )
     .await;
-    until_told(&daemon, "ignored", "a marker has no effect").await;
+    until_reported(&daemon, "ignored", "a marker has no effect").await;
     until_equal(&daemon, &servers).await;
 }
 
@@ -191,8 +191,8 @@ async fn a_cut_names_what_it_has_a_part_of_and_a_large_part_waits_like_a_small_o
     servers[0].execute(&marked("whole", 1, "SELECT")).await;
     servers[1].execute(&marked("whole", 2, &add(101, 7))).await;
     until_sum(&daemon, 7).await;
-    let folder = tempfile::tempdir().unwrap();
-    let cut = daemon.ask(&["cut", "--no-archive-wait", "--format", "json", "--dir", folder.path().to_str().unwrap()]);
+    let dir = tempfile::tempdir().unwrap();
+    let cut = daemon.admin_command(&["cut", "--no-archive-wait", "--format", "json", "--dir", dir.path().to_str().unwrap()]);
     assert_eq!(json_lines(&cut)[0]["partial"], serde_json::json!(["large"]));
     servers[1].execute(&marked("large", 2, "SELECT")).await;
     until_sum(&daemon, 5007).await;

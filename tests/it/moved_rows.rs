@@ -1,5 +1,4 @@
-//! Rows whose key changes while their large value stays in TOAST: the server does not send it, and the new key may live
-//! on another replica tablet.
+//! Rows whose key changes while their large value stays in TOAST: the server does not send the value, and the new key may belong to another replica tablet.
 
 use crate::support::daemon::{Daemon, source_of};
 use crate::support::postgres::{Postgres, execute};
@@ -11,10 +10,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// 100 kB of text that does not compress, in SQL.
+/// An SQL expression for 100 kB of incompressible text.
 const BODY: &str = "(SELECT string_agg(md5(random()::text), '') FROM generate_series(1, 3200))";
 
-/// Moves rows of the first server from key to key until told to stop, in every way that a transaction can.
+/// Changes the keys of the first server's rows, in every way that a transaction can, until `stop` is set.
 async fn move_rows(servers: &[String], stop: &AtomicBool, moved: &AtomicU64) {
     let mut rng = SmallRng::seed_from_u64(11);
     let mut sessions = Vec::new();
@@ -32,7 +31,7 @@ async fn move_rows(servers: &[String], stop: &AtomicBool, moved: &AtomicU64) {
         }
         match rng.random_range(0..6) {
             0 => execute(home, &format!("UPDATE docs {change} WHERE id = {some}")).await,
-            // The value was written by the transaction itself; the note changes on the way.
+            // The transaction itself wrote the value, and changes the note before the key.
             1 => {
                 let sql = format!(
                     "BEGIN; INSERT INTO docs VALUES (-1, 'born', {BODY}); UPDATE docs SET note = 'raised' WHERE id = -1;
@@ -41,7 +40,7 @@ async fn move_rows(servers: &[String], stop: &AtomicBool, moved: &AtomicU64) {
                 );
                 execute(home, &sql).await
             }
-            // Large enough to be streamed before it ends, and what it rolls back is never filled from.
+            // Large enough to be streamed while in progress. Rolled-back values must never be used to fill in omitted ones.
             2 => {
                 let sql = format!(
                     "BEGIN; INSERT INTO docs VALUES (-1, 'streamed', {BODY}), (-2, 'streamed', {BODY});
@@ -54,20 +53,20 @@ async fn move_rows(servers: &[String], stop: &AtomicBool, moved: &AtomicU64) {
             }
             // Every row at once.
             3 if number % 3 == 0 => execute(home, &format!("UPDATE docs {change}")).await,
-            ways => {
+            variant => {
                 let gid = format!("move-{number}");
                 let from = execute(home, some).await.pop().unwrap();
                 let prepared = format!("UPDATE docs {change} WHERE id = {from}; PREPARE TRANSACTION '{gid}'");
-                if ways == 4 {
-                    let kept = rng.random_bool(0.7);
+                if variant == 4 {
+                    let commits = rng.random_bool(0.7);
                     execute(home, &format!("BEGIN; {prepared}")).await;
                     execute(other, &format!("BEGIN; INSERT INTO legs VALUES ('{gid}'); PREPARE TRANSACTION '{gid}'"))
                         .await;
-                    let end = if kept { "COMMIT" } else { "ROLLBACK" };
+                    let end = if commits { "COMMIT" } else { "ROLLBACK" };
                     execute(other, &format!("{end} PREPARED '{gid}'")).await;
                     execute(home, &format!("{end} PREPARED '{gid}'")).await
                 } else {
-                    // Rolled back here, and open elsewhere while the row moves on.
+                    // Rolled back on this server, but still prepared on the other while the row's key changes again.
                     execute(other, &format!("BEGIN; INSERT INTO legs VALUES ('{gid}'); PREPARE TRANSACTION '{gid}'"))
                         .await;
                     execute(home, &format!("BEGIN; UPDATE docs SET body = 'wrong' WHERE id = {from}; {prepared}"))

@@ -1,4 +1,4 @@
-//! What operators do to a running daemon: it ends in time under load, logs what it is told to, and says who did what.
+//! Operating a running daemon: it shuts down in time under load, logs at the requested level, and writes an audit log.
 
 use crate::support::daemon::{Daemon, source_of};
 use crate::support::postgres::Postgres;
@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 const TABLE: &str = "CREATE TABLE t (id text PRIMARY KEY, v text); CREATE PUBLICATION untorn FOR ALL TABLES";
-/// When the kubelet kills what it asked to end: `terminationGracePeriodSeconds` of the chart.
+/// How long the kubelet waits after SIGTERM before it kills the process: the chart's `terminationGracePeriodSeconds`.
 const GRACE: Duration = Duration::from_secs(45);
 
 async fn servers() -> [Postgres; 2] {
@@ -22,7 +22,7 @@ async fn servers() -> [Postgres; 2] {
     servers
 }
 
-/// Transactions over both servers and large ones of one, until it is told to stop. Nothing stays prepared.
+/// Runs two-phase transactions across both servers and large single-server ones until `stop` is set. No transaction is left prepared.
 fn load(servers: &Arc<[Postgres; 2]>, stop: &Arc<AtomicBool>) -> JoinSet<()> {
     let mut writers = JoinSet::new();
     for writer in 0..3 {
@@ -68,8 +68,8 @@ async fn under_load_a_daemon_ends_within_its_grace_and_loses_nothing() {
             })
             .await;
         daemon.signal("TERM");
-        let ended = timeout(GRACE, daemon.ended()).await.expect("it would have been killed");
-        assert!(ended.success(), "{}", daemon.log());
+        let exit_status = timeout(GRACE, daemon.until_exit()).await.expect("it would have been killed");
+        assert!(exit_status.success(), "{}", daemon.log());
         daemon.start();
         daemon.until_ready().await;
     }
@@ -81,32 +81,32 @@ async fn under_load_a_daemon_ends_within_its_grace_and_loses_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_running_daemon_logs_otherwise_and_says_who_did_what() {
+async fn a_running_daemon_changes_its_log_level_and_writes_an_audit_log() {
     let servers = servers().await;
     servers[0].execute("INSERT INTO t VALUES ('a', 'x')").await;
     let mut daemon = Daemon::new(&format!("{}[tracing]\nfilter = \"error\"\n", source_of(&servers)));
     daemon.start();
     daemon.until_ready().await;
     let log_level = |arguments: &[&str]| {
-        let output = daemon.ask(&[&["log-level"], arguments].concat());
+        let output = daemon.admin_command(&[&["log-level"], arguments].concat());
         (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
     };
     assert_eq!(log_level(&[]), (0, "error\n".into()));
     assert_eq!(daemon.log(), "", "an error is logged at most");
 
-    let (code, told) = log_level(&["untorn=loud"]);
-    assert!(code == 1 && told.contains("\"untorn=loud\" is not a log filter"), "{told}");
+    let (code, text) = log_level(&["untorn=loud"]);
+    assert!(code == 1 && text.contains("\"untorn=loud\" is not a log filter"), "{text}");
     assert_eq!(log_level(&["debug"]), (0, "debug\n".into()));
     daemon.until("it logs more", || daemon.log().contains(" DEBUG ").then_some(())).await;
     assert_eq!(log_level(&["error"]), (0, "error\n".into()));
-    let verified = daemon.configured(&["verify"]);
+    let verified = daemon.config_command(&["verify"]);
     assert!(verified.status.success(), "{verified:?}");
-    assert!(daemon.ask(&["verify", "--table", "public.t"]).status.success());
-    let refused = daemon.ask(&["verify", "--table", "public.none"]);
+    assert!(daemon.admin_command(&["verify", "--table", "public.t"]).status.success());
+    let refused = daemon.admin_command(&["verify", "--table", "public.none"]);
     assert_eq!(refused.status.code(), Some(1), "{refused:?}");
-    let nothing = daemon.ask(&["retry"]);
+    let nothing = daemon.admin_command(&["retry"]);
     assert!(nothing.status.success(), "{nothing:?}");
-    let skipped = daemon.ask(&["skip", "none-such"]);
+    let skipped = daemon.admin_command(&["skip", "none-such"]);
     assert_eq!(skipped.status.code(), Some(1), "{skipped:?}");
 
     let log = daemon.log();
@@ -125,9 +125,9 @@ async fn a_running_daemon_logs_otherwise_and_says_who_did_what() {
     assert_eq!(audited("skip", "none-such", "failed"), 1, "{log}");
 }
 
-/// The silence of a server that cannot be reached is no news of it.
+/// Receiving nothing from an unreachable server does not mean that its stream is caught up.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_source_that_is_away_since_the_start_is_ever_further_behind() {
+async fn a_source_that_is_unreachable_since_the_start_lags_more_and_more() {
     let mut servers = [Postgres::start().await];
     servers[0].execute("CREATE TABLE t (id int PRIMARY KEY); CREATE PUBLICATION untorn FOR ALL TABLES").await;
     let mut daemon = Daemon::new(&source_of(&servers));
@@ -139,10 +139,9 @@ async fn a_source_that_is_away_since_the_start_is_ever_further_behind() {
     daemon.until_status("the stream lags", |status| status["streams"][0]["lag_seconds"].as_f64() > Some(4.0)).await;
 }
 
-/// The way back to an older untorn: where a newer one wrote a format that this one does not know, it says so, changes
-/// nothing, and the newer one goes on from there.
+/// Downgrades: if a newer untorn wrote a format that this one does not know, this one reports that and changes nothing, so the newer one can resume.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_newer_untorn_wrote_is_refused_by_name_and_left_alone() {
+async fn what_a_newer_untorn_wrote_is_refused_explicitly_and_left_alone() {
     let servers = servers().await;
     servers[0].execute("INSERT INTO t VALUES ('a', 'x')").await;
     let mut daemon = Daemon::new(&format!("{}[log]\nkind = \"sqlite\"\n", source_of(&servers)));
@@ -159,11 +158,11 @@ async fn what_a_newer_untorn_wrote_is_refused_by_name_and_left_alone() {
         rewrite(table, "02");
         let before = std::fs::read(&file).unwrap();
         daemon.start();
-        assert_eq!(daemon.ended().await.code(), Some(1));
+        assert_eq!(daemon.until_exit().await.code(), Some(1));
         let log = daemon.log();
-        let said = "format version 2 is newer than 1, the newest this untorn reads; run the newer one";
+        let expected = "format version 2 is newer than 1, the newest this untorn reads; run the newer one";
         let last = log.lines().last().unwrap_or_default();
-        assert!(last.contains(said) && last.contains("log.sqlite"), "{log}");
+        assert!(last.contains(expected) && last.contains("log.sqlite"), "{log}");
         assert!(std::fs::read(&file).unwrap() == before, "{table}: it was written to");
         rewrite(table, "01");
     }

@@ -1,6 +1,4 @@
-//! Rows of servers as people set them up: keys that are not sent whole, partitions with an identity of their own, rows that came
-//! with a partition, labels that change. An embedded replica holds what the source holds, and a stream that cannot go on says
-//! how it does.
+//! Rows in common real-world setups: keys that are not sent completely, partitions with their own replica identity, rows that arrive with an attached partition, renamed enum labels. An embedded replica must equal the source, and a stream that cannot continue must report a remedy.
 
 use crate::support::daemon::{Daemon, source_of, source_tablet};
 use crate::support::postgres::{Postgres, execute};
@@ -25,46 +23,46 @@ const TABLES: &str = "
     INSERT INTO audit VALUES (1, 'totals', 'ok');
     CREATE PUBLICATION untorn FOR ALL TABLES WITH (publish_via_partition_root = true)";
 
-/// Waits until the replica has the source's rows: `row` says what a line of them is.
+/// Waits until the replica has the source's rows. `row` is the SQL expression that formats a row as a CSV line.
 async fn until_same(daemon: &Daemon, source: &Postgres, table: &str, row: &str) {
-    let wanted = source.execute(&format!("SELECT {row} FROM {table} ORDER BY 1")).await;
+    let expected = source.execute(&format!("SELECT {row} FROM {table} ORDER BY 1")).await;
     let rows = || {
         let text = daemon.scan(&format!("public.{table}"), "latest", "csv").ok()?;
         let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
         lines.sort_unstable();
-        (lines == wanted).then_some(())
+        (lines == expected).then_some(())
     };
-    daemon.until(&format!("{table} as {wanted:?}"), rows).await;
+    daemon.until(&format!("{table} as {expected:?}"), rows).await;
 }
 
-async fn until_stopped(daemon: &Daemon, words: &[&str]) -> String {
+async fn until_stopped(daemon: &Daemon, phrases: &[&str]) -> String {
     let stopped = daemon.until_status("stopped", |status| status["streams"][0]["state"] == "stopped").await;
     let cause = stopped["streams"][0]["cause"].as_str().unwrap().to_owned();
-    assert!(words.iter().all(|word| cause.contains(word)), "{cause}");
+    assert!(phrases.iter().all(|phrase| cause.contains(phrase)), "{cause}");
     cause
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_replica_holds_what_servers_hold_that_people_set_up() {
+async fn a_replica_equals_its_source_in_common_setups() {
     let servers = [Postgres::start().await];
     let [source] = &servers;
     source.execute(TABLES).await;
     let mut daemon = Daemon::new(&source_of(&servers));
-    let checked = daemon.configured(&["check", "--connect"]);
+    let checked = daemon.config_command(&["check", "--connect"]);
     let checked = String::from_utf8_lossy(&[checked.stdout, checked.stderr].concat()).into_owned();
-    for words in ["\"public\".\"codes\" stops the stream", "ALTER TABLE public.events_1 REPLICA IDENTITY FULL;"] {
-        assert!(checked.contains(words), "{checked}");
+    for phrases in ["\"public\".\"codes\" stops the stream", "ALTER TABLE public.events_1 REPLICA IDENTITY FULL;"] {
+        assert!(checked.contains(phrases), "{checked}");
     }
     daemon.start();
     daemon.until_ready().await;
     let codes = "concat_ws(',', tenant, code, v)";
     source.execute("INSERT INTO codes (tenant, code, v) VALUES (1, 'Gamma', 40)").await;
     until_same(&daemon, source, "codes", codes).await;
-    // The whole is said to log whole rows, and its partition logs keys.
+    // The partitioned table has REPLICA IDENTITY FULL, but its partition logs only keys.
     let parts = "concat_ws(',', id, big, note)";
     source.execute("UPDATE parts SET id = 101 WHERE id = 1; DELETE FROM parts WHERE id = 2").await;
     until_same(&daemon, source, "parts", parts).await;
-    // Rows that came with a partition were never sent.
+    // The rows of an attached partition were never streamed.
     source
         .execute(
             "CREATE TABLE parts_2 (LIKE parts INCLUDING ALL);
@@ -74,36 +72,36 @@ async fn a_replica_holds_what_servers_hold_that_people_set_up() {
         )
         .await;
     until_same(&daemon, source, "parts", parts).await;
-    // A label of a key is another text.
+    // An enum label in a key is renamed, which changes the key's text.
     source.execute("ALTER TYPE state RENAME VALUE 'ok' TO 'fine'").await;
     source.execute("UPDATE totals SET n = 3 WHERE s = 'fine'; DELETE FROM totals WHERE s = 'bad'").await;
     until_same(&daemon, source, "totals", "concat_ws(',', s, n)").await;
-    // So is a name of a table; and rows may have come with a label that nobody saw in time.
+    // So does renaming a table in a `regclass` value. Rows may also arrive with a label that was renamed before the daemon saw it.
     source.execute("ALTER TYPE state ADD VALUE 'new'").await;
     source.execute("INSERT INTO audit VALUES (2, 'audit', 'new')").await;
     source.execute("ALTER TYPE state RENAME VALUE 'new' TO 'newer'; ALTER TABLE audit RENAME TO audits").await;
     until_same(&daemon, source, "audits", "concat_ws(',', id, 'public.' || of, s)").await;
 
-    // What nothing tells apart stops the stream by name, and what it says gets it going.
+    // A change whose row cannot be identified stops the stream with an explicit error, and the reported remedy restarts it.
     source.execute("DELETE FROM codes WHERE v = 10").await;
-    let words = ["\"norm\"", "ALTER TABLE public.codes REPLICA IDENTITY FULL;", "untorn recopy --table public.codes"];
-    until_stopped(&daemon, &words).await;
+    let phrases = ["\"norm\"", "ALTER TABLE public.codes REPLICA IDENTITY FULL;", "untorn recopy --table public.codes"];
+    until_stopped(&daemon, &phrases).await;
     source.execute("ALTER TABLE codes REPLICA IDENTITY FULL").await;
-    assert!(daemon.ask(&["recopy", "--table", "public.codes"]).status.success());
+    assert!(daemon.admin_command(&["recopy", "--table", "public.codes"]).status.success());
     until_same(&daemon, source, "codes", codes).await;
     source.execute("DELETE FROM codes WHERE v = 20").await;
     until_same(&daemon, source, "codes", codes).await;
-    // A row that cannot be stored stops nothing but its table, until it is gone.
+    // A row that cannot be stored blocks only its own table, until the row is deleted.
     source.execute("INSERT INTO keys VALUES (repeat('k', 100000), 1); INSERT INTO keys VALUES ('short', 2)").await;
-    let named = |status: &serde_json::Value| {
+    let names_the_row = |status: &serde_json::Value| {
         status["streams"][0]["copy"]["cause"].as_str().is_some_and(|c| c.contains("public.keys") && c.contains("kkkk"))
     };
-    daemon.until_status("the row is named", named).await;
+    daemon.until_status("the row is named", names_the_row).await;
     source.execute("UPDATE codes SET v = 41 WHERE v = 40").await;
     until_same(&daemon, source, "codes", codes).await;
     source.execute("DELETE FROM keys WHERE n = 1").await;
     until_same(&daemon, source, "keys", "concat_ws(',', k, n)").await;
-    assert!(daemon.ask(&["verify"]).status.success());
+    assert!(daemon.admin_command(&["verify"]).status.success());
     assert!(daemon.terminate().success(), "{}", daemon.log());
 }
 
@@ -123,12 +121,12 @@ async fn bytes_without_an_encoding_and_branches_without_a_common_gid() {
     daemon.start();
     daemon.until_ready().await;
     execute(&one, "INSERT INTO names VALUES (2, E'\\xff')").await;
-    let rows = |wanted: &[&[u8]]| {
-        let output = daemon.ask(&["scan", "--table", "public.names", "--at", "latest", "--format", "csv"]);
+    let rows = |expected: &[&[u8]]| {
+        let output = daemon.admin_command(&["scan", "--table", "public.names", "--at", "latest", "--format", "csv"]);
         let mut lines: Vec<&[u8]> =
             output.stdout.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()).collect();
         lines.sort_unstable();
-        (lines == wanted).then_some(())
+        (lines == expected).then_some(())
     };
     daemon.until("both rows", || rows(&[b"1,Zo\xeb", b"2,\xff"])).await;
 
@@ -139,7 +137,7 @@ async fn bytes_without_an_encoding_and_branches_without_a_common_gid() {
     }
     execute(&one, "COMMIT PREPARED '__pgdog_2pc_7f_9_0'").await;
     execute(&one, "INSERT INTO names VALUES (3, 'later')").await;
-    daemon.until_over("__pgdog_2pc_7f_9").await;
+    daemon.until_finished("__pgdog_2pc_7f_9").await;
     daemon.until("both parts", || rows(&[b"1,Zo\xeb", b"10,x", b"11,x", b"2,\xff", b"3,later"])).await;
     let parts = daemon.explain("__pgdog_2pc_7f_9");
     assert!(
@@ -147,7 +145,7 @@ async fn bytes_without_an_encoding_and_branches_without_a_common_gid() {
         "{parts:?}"
     );
     execute(&two, "COMMIT PREPARED '__pgdog_2pc_7f_9_1'").await;
-    // Others are named, where they look like branches of one transaction.
+    // Other gids cause a warning if they look like branches of one transaction.
     for (client, gid) in [(&one, "move-1-shard0"), (&two, "move-1-shard1")] {
         execute(client, &format!("BEGIN; DELETE FROM names WHERE id > 9; PREPARE TRANSACTION '{gid}'")).await;
         execute(client, &format!("COMMIT PREPARED '{gid}'")).await;

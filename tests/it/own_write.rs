@@ -1,10 +1,10 @@
-//! Reading your own write: `scan --after`, and `untorn.wait_for` at a PostgreSQL replica.
+//! Read-your-writes: `scan --after`, and `untorn.wait_for` on a PostgreSQL replica.
 
 use crate::support::daemon::{Daemon, postgres_replica, source_of};
 use crate::support::postgres::{Postgres, execute};
 use tokio_postgres::Client;
 
-/// Servers with one published row each, and a daemon that is ready.
+/// Starts servers with one published row each, and a daemon, and waits until it is ready.
 async fn start(count: usize, replica: &str) -> (Vec<Postgres>, Daemon) {
     let servers = futures::future::join_all((0..count).map(|_| Postgres::start())).await;
     for (id, server) in servers.iter().enumerate() {
@@ -19,13 +19,13 @@ async fn start(count: usize, replica: &str) -> (Vec<Postgres>, Daemon) {
     (servers, daemon)
 }
 
-/// Runs statements, and answers the position behind them.
+/// Runs `sql` and returns the WAL position after it.
 async fn write(session: &Client, sql: &str) -> String {
     execute(session, sql).await;
     execute(session, "SELECT pg_current_wal_insert_lsn()").await.remove(0)
 }
 
-/// Their positions are behind nothing replicated, in WAL that nobody flushes, and behind the header of an empty page.
+/// Statements whose positions follow no replicated change, lie in WAL that nothing flushes, or follow the header of an empty page.
 const WITHOUT_ROWS: [&str; 4] = [
     "INSERT INTO unpublished VALUES ('')",
     "BEGIN; INSERT INTO unpublished VALUES ('')",
@@ -35,19 +35,19 @@ const WITHOUT_ROWS: [&str; 4] = [
 
 fn scan_after(daemon: &Daemon, after: &str, timeout: &str) -> Result<Vec<String>, String> {
     let output =
-        daemon.ask(&["scan", "--table", "public.t", "--format", "csv", "--after", after, "--timeout", timeout]);
+        daemon.admin_command(&["scan", "--table", "public.t", "--format", "csv", "--after", after, "--timeout", timeout]);
     let mut rows: Vec<_> = String::from_utf8(output.stdout).unwrap().lines().map(str::to_owned).collect();
     rows.sort();
     if output.status.success() { Ok(rows) } else { Err(String::from_utf8(output.stderr).unwrap()) }
 }
 
-/// The values after the wait, or its SQLSTATE.
+/// Calls `untorn.wait_for`, and returns the table's values or the call's SQLSTATE.
 async fn read_after(reader: &Client, lsn: &str, timeout: &str) -> Result<Vec<String>, String> {
-    refusal(reader, &format!("SELECT untorn.wait_for('shard-a', '{lsn}', '{timeout}')")).await.map_or(Ok(()), Err)?;
+    sqlstate(reader, &format!("SELECT untorn.wait_for('shard-a', '{lsn}', '{timeout}')")).await.map_or(Ok(()), Err)?;
     Ok(execute(reader, "SELECT n FROM t").await)
 }
 
-async fn refusal(reader: &Client, sql: &str) -> Option<String> {
+async fn sqlstate(reader: &Client, sql: &str) -> Option<String> {
     reader.batch_execute(sql).await.err().map(|error| error.code().unwrap().code().to_owned())
 }
 
@@ -59,11 +59,11 @@ async fn a_scan_waits_for_a_commit_that_later_ones_overtake() {
         let lsn = write(&writer, sql).await.to_lowercase();
         assert_eq!(scan_after(&daemon, &format!("shard-a={lsn}"), "2m").unwrap(), ["0,1", "1,0"]);
     }
-    for (after, why) in
+    for (after, expected) in
         [("0/1", "names no server"), ("c=0/1", "no source server"), ("shard-b=FF/0", "ends at"), ("7", "SERVER=LSN")]
     {
-        let said = scan_after(&daemon, after, "2m").unwrap_err();
-        assert!(said.contains(why), "{said}");
+        let stderr = scan_after(&daemon, after, "2m").unwrap_err();
+        assert!(stderr.contains(expected), "{stderr}");
     }
     for server in &servers {
         server.execute("BEGIN; UPDATE t SET n = 2; PREPARE TRANSACTION 'both'").await;
@@ -84,8 +84,8 @@ async fn a_reader_of_a_postgresql_replica_never_misses_its_write() {
     let mut replica = Postgres::start_with(&["wal_writer_delay=10s"]).await;
     let (servers, daemon) = start(1, &format!("synchronous_commit = false\n{}", postgres_replica(&replica))).await;
     let (writer, reader) = (servers[0].connect().await, replica.connect().await);
-    let rights = "CREATE ROLE app; GRANT USAGE ON SCHEMA untorn TO app; GRANT SELECT ON t TO app; SET ROLE app";
-    execute(&reader, &format!("{rights}; SET default_transaction_read_only = on")).await;
+    let grants = "CREATE ROLE app; GRANT USAGE ON SCHEMA untorn TO app; GRANT SELECT ON t TO app; SET ROLE app";
+    execute(&reader, &format!("{grants}; SET default_transaction_read_only = on")).await;
     for n in 1..=30 {
         let lsn = write(&writer, &format!("SET synchronous_commit = {}; UPDATE t SET n = {n}", n % 10 != 1)).await;
         assert_eq!(read_after(&reader, &lsn, "2min").await.unwrap(), [n.to_string()]);
@@ -94,7 +94,7 @@ async fn a_reader_of_a_postgresql_replica_never_misses_its_write() {
         read_after(&reader, &write(&writer, sql).await, "2min").await.unwrap();
     }
 
-    // Decided is not enough: the server must show it.
+    // A decision is not enough: the commit must be visible on the replica server.
     let locker = replica.connect().await;
     execute(&locker, "BEGIN; LOCK t IN SHARE MODE").await;
     let lsn = write(&writer, "UPDATE t SET n = 31").await;
@@ -109,10 +109,10 @@ async fn a_reader_of_a_postgresql_replica_never_misses_its_write() {
         ("SELECT untorn.wait_for('shard-a', NULL)", "22004"),
         ("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT untorn.wait_for('shard-a', '0/1')", "25000"),
     ] {
-        assert_eq!(refusal(&reader, sql).await.as_deref(), Some(code), "{sql}");
+        assert_eq!(sqlstate(&reader, sql).await.as_deref(), Some(code), "{sql}");
     }
 
-    // The crash takes back what the server had not flushed.
+    // The crash loses what the replica server had not flushed.
     let lsn = write(&writer, "UPDATE t SET n = 32").await;
     read_after(&locker, &lsn, "2min").await.unwrap();
     replica.kill();

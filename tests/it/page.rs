@@ -20,17 +20,17 @@ use untorn::admin::{Inspect, server};
 use untorn::problem::Problem;
 use untorn::record::{Epoch, HybridTime};
 
-/// How long the browser may take: no property, only a bound.
-const PATIENCE: Duration = Duration::from_secs(120);
-/// A gid that would be a script if the page took it for markup.
+/// How long the browser may take. This only guards against a hang.
+const BROWSER_TIMEOUT: Duration = Duration::from_secs(120);
+/// A gid that would run a script if the page treated it as markup.
 const GID: &str = "<img src=x onerror=\"document.title='torn'\">";
 
-/// The same in what a server may have said.
+/// The same, in an error message that a server might send.
 const CAUSE: &str = "<img src=x onerror=\"document.title='torn'\"> is missing";
 
-/// A daemon that has one stream of each kind, and one transaction that waits.
-struct Shown {
-    looks: AtomicU64,
+/// A fake daemon with a running, a stopped and a copying stream, and one waiting transaction.
+struct FakeDaemon {
+    polls: AtomicU64,
     ready: bool,
 }
 
@@ -64,9 +64,9 @@ fn stream(
 }
 
 #[async_trait]
-impl Inspect for Shown {
+impl Inspect for FakeDaemon {
     async fn status(&self) -> Status {
-        let looks = self.looks.fetch_add(1, Ordering::Relaxed);
+        let polls = self.polls.fetch_add(1, Ordering::Relaxed);
         let micros = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_micros() as u64;
         let done =
             CopyStatus { state: CopyPhase::Done, rows: 1_200_000, total: Some(1_200_000), ..CopyStatus::default() };
@@ -83,7 +83,7 @@ impl Inspect for Shown {
             safe_time_lag_seconds: 190.0,
             held_by: self.ready.then(|| "shard-b".into()),
             streams: vec![
-                stream("shard-a", StreamCondition::Running, None, done.clone(), looks * 9_000),
+                stream("shard-a", StreamCondition::Running, None, done.clone(), polls * 9_000),
                 stream("shard-b", StreamCondition::Stopped, Some(CAUSE), done, 5),
                 stream("shard-c", StreamCondition::Copying, None, running, 0),
             ],
@@ -92,7 +92,7 @@ impl Inspect for Shown {
                 waiting_to_commit: 7,
                 committed_not_applied: 12,
                 oldest_waiting_seconds: 61.0,
-                committed_total: looks * 2_400,
+                committed_total: polls * 2_400,
                 aborted_total: 0,
             },
         }
@@ -140,16 +140,16 @@ impl Inspect for Shown {
     }
 }
 
-/// Serves the page, and answers its address.
+/// Serves the page and returns its URL.
 async fn serve(ready: bool) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let shown = Arc::new(Shown { looks: AtomicU64::new(0), ready });
-    tokio::spawn(server::admin(listener, shown, Health::default(), std::future::pending()));
+    let daemon = Arc::new(FakeDaemon { polls: AtomicU64::new(0), ready });
+    tokio::spawn(server::admin(listener, daemon, Health::default(), std::future::pending()));
     format!("http://{address}/")
 }
 
-/// The browser's output, with these arguments, after the page has looked a few times.
+/// Runs the browser with `arguments`, and returns its output after the page has polled a few times.
 async fn browse(arguments: &[&str], url: &str) -> Output {
     let profile = tempfile::tempdir().unwrap();
     let mut command = Command::new("chromium");
@@ -158,7 +158,7 @@ async fn browse(arguments: &[&str], url: &str) -> Output {
     command.arg(format!("--user-data-dir={}", profile.path().display())).arg(url);
     command.stdin(Stdio::null());
     let run = tokio::task::spawn_blocking(move || command.output());
-    let output = tokio::time::timeout(PATIENCE, run).await.expect("the browser ends").unwrap();
+    let output = tokio::time::timeout(BROWSER_TIMEOUT, run).await.expect("the browser ends").unwrap();
     output.expect("chromium starts; install it with: apt-get install chromium")
 }
 
@@ -167,11 +167,11 @@ fn is_picture(file: &Path) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_page_shows_what_the_daemon_says() {
+async fn the_page_shows_what_the_daemon_reports() {
     let url = serve(true).await;
     let output = browse(&["--dump-dom"], &url).await;
     let page = String::from_utf8_lossy(&output.stdout).into_owned();
-    let shown = [
+    let expected = [
         "<title>untorn · replication stopped: 1 of 3 streams stopped</title>",
         "class=\"pill stop\" id=\"state\"",
         "ready · leader · epoch 3",
@@ -192,7 +192,7 @@ async fn the_page_shows_what_the_daemon_says() {
         "for 61 s · 6 wait behind it",
         "and 6 younger ones",
     ];
-    for part in shown {
+    for part in expected {
         assert!(
             page.contains(part),
             "{part:?} is not on the page:\n{page}\n{}",
@@ -200,22 +200,22 @@ async fn the_page_shows_what_the_daemon_says() {
         );
     }
     assert!(!page.contains(">Nothing waits"), "{page}");
-    // Rates are made of two looks.
+    // A rate is computed from two polls.
     assert!(!page.contains("<b id=\"rate\">–</b>"), "{page}");
     assert!(!page.contains("<img"), "what a source names is no markup");
 
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     for (theme, scheme) in [("light", 1), ("dark", 0)] {
-        let file = folder.path().join(format!("{theme}.png"));
+        let file = dir.path().join(format!("{theme}.png"));
         let shot = format!("--screenshot={}", file.display());
         browse(&[&shot, &format!("--blink-settings=preferredColorScheme={scheme}")], &url).await;
         assert!(is_picture(&file), "{theme}");
     }
-    let pictures = ["light", "dark"].map(|theme| std::fs::read(folder.path().join(format!("{theme}.png"))).unwrap());
+    let pictures = ["light", "dark"].map(|theme| std::fs::read(dir.path().join(format!("{theme}.png"))).unwrap());
     assert!(pictures[0] != pictures[1], "light and dark look the same");
-    if let Ok(kept) = std::env::var("UNTORN_PICTURES") {
+    if let Ok(output_dir) = std::env::var("UNTORN_PICTURES") {
         for (theme, picture) in ["light", "dark"].iter().zip(pictures) {
-            std::fs::write(Path::new(&kept).join(format!("page-{theme}.png")), picture).unwrap();
+            std::fs::write(Path::new(&output_dir).join(format!("page-{theme}.png")), picture).unwrap();
         }
     }
 }

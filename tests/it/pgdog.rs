@@ -4,13 +4,13 @@ use crate::support::daemon::{Daemon, binary};
 use crate::support::postgres::Postgres;
 use untorn::config::{Configuration, PostgresTabletConfig, SourceConfig, Vars};
 
-/// The exit code, the configuration, and standard error.
+/// Runs the import, and returns the exit code, the generated configuration and standard error.
 fn import(pgdog: &str, users: Option<&str>, options: &[&str]) -> (i32, String, String) {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("pgdog.toml");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("pgdog.toml");
     std::fs::write(&file, pgdog).unwrap();
     if let Some(users) = users {
-        std::fs::write(folder.path().join("users.toml"), users).unwrap();
+        std::fs::write(dir.path().join("users.toml"), users).unwrap();
     }
     let output = binary().args(["config", "--from"]).arg(file).args(options).output().unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();
@@ -27,8 +27,8 @@ fn three_shards(more: &str) -> String {
 
 /// The servers of the imported configuration, as untorn reads it.
 fn servers(pgdog: &str) -> Vec<PostgresTabletConfig> {
-    let (code, text, said) = import(pgdog, None, &[]);
-    assert_eq!(code, 0, "{said}");
+    let (code, text, stderr) = import(pgdog, None, &[]);
+    assert_eq!(code, 0, "{stderr}");
     let vars = Vars::from([("PGPASSWORD".to_owned(), "x".to_owned())]);
     let config = Configuration::parse(&text.replace("\npassword_file", "\n#"), &vars).unwrap().daemon().unwrap();
     let SourceConfig::Postgres(source) = config.source else { panic!("{text}") };
@@ -89,22 +89,22 @@ fn users_without_two_phase_commit_are_named_and_no_password_is() {
         { name = 'whole', all_databases = true, two_phase_commit_auto = true },
         { name = 'stranger', database = 'other', two_phase_commit = false }]";
     let pgdog = three_shards("password = 's3cret'\n[general]\ntwo_phase_commit = true\n");
-    let (_, text, said) = import(&pgdog, Some(users), &[]);
-    for text in [text, said] {
+    let (_, text, stderr) = import(&pgdog, Some(users), &[]);
+    for text in [text, stderr] {
         assert!(
             text.contains("\"off\" has no two-phase") && text.contains("\"half\" has two-phase commit only"),
             "{text}"
         );
         assert!(!["\"whole\"", "stranger", "s3cret"].iter().any(|word| text.contains(word)), "{text}");
     }
-    let (.., said) = import(&three_shards(""), None, &[]);
-    assert!(said.contains("--users") && said.contains("has no two-phase commit"), "{said}");
+    let (.., stderr) = import(&three_shards(""), None, &[]);
+    assert!(stderr.contains("--users") && stderr.contains("has no two-phase commit"), "{stderr}");
 }
 
 #[test]
 fn shards_that_would_give_a_wrong_replica_are_refused() {
     let two_databases = three_shards(&three_shards("").replace("shop", "blog"));
-    for (pgdog, fault) in [
+    for (pgdog, error) in [
         (three_shards(&host(4, 5004, "")), "shard 3 of database \"shop\" is missing"),
         (three_shards(&host(3, 5000, "")), "is the same database as shard 0"),
         (three_shards(&host(2, 5003, "")), "has several primaries"),
@@ -114,8 +114,8 @@ fn shards_that_would_give_a_wrong_replica_are_refused() {
         ("\npassword = 's3cret".to_owned(), "line 2"),
         (String::new(), "has no [[databases]]"),
     ] {
-        let (code, text, said) = import(&pgdog, None, &[]);
-        assert!(code == 64 && text.is_empty() && said.contains(fault) && !said.contains("s3cret"), "{fault}: {said}");
+        let (code, text, stderr) = import(&pgdog, None, &[]);
+        assert!(code == 64 && text.is_empty() && stderr.contains(error) && !stderr.contains("s3cret"), "{error}: {stderr}");
     }
     assert!(import(&two_databases, None, &["--database", "blog"]).1.contains("untorn_blog_2"));
 }
@@ -139,7 +139,7 @@ async fn the_configuration_replicates_shards_as_it_is_written() {
         shard.execute(&(sql_in(&text).concat() + &tables)).await;
     }
     let mut daemon = Daemon::new(&text.replace("data_dir = ", "# "));
-    let checked = daemon.configured(&["check", "--connect"]);
+    let checked = daemon.config_command(&["check", "--connect"]);
     assert!(checked.status.success(), "{checked:?}");
     daemon.start();
     daemon.until_ready().await;

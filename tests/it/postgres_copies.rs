@@ -1,9 +1,8 @@
-//! The life of tables and servers on a live installation: money moves by two-phase commit while a populated table is added
-//! to the publication, copied again, given a column and renamed, and a third server joins; the daemon is killed in each.
+//! Tables and servers change on a live installation. Money is transferred by two-phase commit while a populated table is added to the publication, copied again, given a column and renamed, and while a third server joins. The daemon is killed in each step.
 
 use crate::postgres_e2e::{ACCOUNTS, BALANCE, Tellers, audit, bank};
 use crate::support::daemon::{Daemon, source_of};
-use crate::support::pace::breathe;
+use crate::support::pace::throttle;
 use crate::support::postgres::{Postgres, execute};
 use crate::support::tables::until_equal;
 use futures::future::join_all;
@@ -21,10 +20,10 @@ async fn on_all(servers: &[Postgres], sql: &str) {
     }
 }
 
-/// Keeps copies from ending: their snapshot waits for every open transaction that has an id.
-pub(crate) struct HeldCopies(Vec<Client>);
+/// Blocks copies from finishing: a copy's snapshot waits for every open transaction that has a transaction ID.
+pub(crate) struct BlockedCopies(Vec<Client>);
 
-impl HeldCopies {
+impl BlockedCopies {
     pub(crate) async fn at(servers: &[Postgres]) -> Self {
         let sessions = join_all(servers.iter().map(Postgres::connect)).await;
         for session in &sessions {
@@ -39,8 +38,8 @@ impl HeldCopies {
         }
     }
 
-    /// Kills the daemon while a copy is held, and once more while that copy runs, or a moment later. Starts it again.
-    pub(crate) async fn kill_in_the_copy(self, daemon: &mut Daemon) {
+    /// Kills the daemon while a copy is blocked, and again during or shortly after that copy. Restarts it each time.
+    pub(crate) async fn kill_during_copy(self, daemon: &mut Daemon) {
         let copying = |status: &Value| {
             let streams = status["streams"].as_array().unwrap();
             streams.iter().any(|stream| stream["copy"]["state"] != "done")
@@ -56,7 +55,7 @@ impl HeldCopies {
     }
 }
 
-/// What `scan` shows of the accounts: how many, and their sum.
+/// Returns the number of accounts that `scan` sees, and the sum of their balances.
 fn accounts(daemon: &Daemon, at: &str) -> Option<(i64, i64)> {
     let rows = daemon.scan("public.accounts", at, "csv").ok()?;
     let balances: Vec<i64> = rows.lines().map(|line| line.split(',').nth(1).unwrap().parse().unwrap()).collect();
@@ -76,9 +75,9 @@ async fn tables_and_servers_come_and_go_while_money_moves() {
 
     // A populated table is added, on one server after the other, and the daemon is killed meanwhile.
     for server in old {
-        let held = HeldCopies::at(std::slice::from_ref(server)).await;
+        let blocked = BlockedCopies::at(std::slice::from_ref(server)).await;
         server.execute("ALTER PUBLICATION untorn ADD TABLE filler").await;
-        held.kill_in_the_copy(&mut daemon).await;
+        blocked.kill_during_copy(&mut daemon).await;
         server
             .execute("UPDATE filler SET body = 'changed' WHERE id % 7 = 0; DELETE FROM filler WHERE id % 11 = 0")
             .await;
@@ -86,25 +85,25 @@ async fn tables_and_servers_come_and_go_while_money_moves() {
     }
     until_equal(&daemon, old, "public.filler").await;
 
-    // What is shown is copied again; the rest goes on, and every scan is whole.
+    // A visible table is copied again. The other tables keep replicating, and no scan is torn.
     let safe = daemon.safe_time();
-    let held = HeldCopies::at(old).await;
-    let asked = daemon.ask(&["recopy", "--table", "public.accounts", "--format", "json"]);
-    assert_eq!(String::from_utf8_lossy(&asked.stdout).lines().count(), 2, "{asked:?}");
-    assert!(!daemon.ask(&["recopy", "--tablet", "nowhere"]).status.success());
-    held.kill_in_the_copy(&mut daemon).await;
+    let blocked = BlockedCopies::at(old).await;
+    let output = daemon.admin_command(&["recopy", "--table", "public.accounts", "--format", "json"]);
+    assert_eq!(String::from_utf8_lossy(&output.stdout).lines().count(), 2, "{output:?}");
+    assert!(!daemon.admin_command(&["recopy", "--tablet", "nowhere"]).status.success());
+    blocked.kill_during_copy(&mut daemon).await;
     daemon.until_ready().await;
     assert!(audit(&daemon, old.len()) > 0);
     assert!(daemon.safe_time().parse::<u64>().unwrap() > safe.parse::<u64>().unwrap());
     assert!(daemon.log().contains("what=\"recopy\" subject=\"public.accounts\""));
 
-    // A column with a default, which no stream says of the rows that are there, and a new name for the table.
+    // Add a column with a default, which no stream reports for existing rows, and rename the table.
     on_all(old, "ALTER TABLE filler ADD COLUMN note text NOT NULL DEFAULT 'as ever'").await;
     until_equal(&daemon, old, "public.filler").await;
-    let held = HeldCopies::at(&old[..1]).await;
+    let blocked = BlockedCopies::at(&old[..1]).await;
     old[0].execute("ALTER TABLE filler RENAME TO stuffing").await;
     old[0].execute("UPDATE stuffing SET body = 'renamed' WHERE id % 13 = 0").await;
-    held.kill_in_the_copy(&mut daemon).await;
+    blocked.kill_during_copy(&mut daemon).await;
     until_equal(&daemon, &old[..1], "public.stuffing").await;
     old[1].execute("ALTER TABLE filler RENAME TO stuffing").await;
     until_equal(&daemon, old, "public.stuffing").await;
@@ -112,11 +111,11 @@ async fn tables_and_servers_come_and_go_while_money_moves() {
     let moved = tellers.stop().await;
     assert!(moved > 0);
 
-    // The next tellers begin to count anew.
+    // The next tellers number their transfers from zero again.
     on_all(&servers, "DELETE FROM legs").await;
     until_equal(&daemon, old, "public.legs").await;
 
-    // A third server joins while money moves from and to it: from the moment it is seen, every scan is whole.
+    // A third server joins while money is transferred from and to it. Once it is visible, no scan is torn.
     let tellers = Tellers::start(&servers, 3);
     daemon.reconfigure(&source_of(&servers));
     daemon.kill();
@@ -141,7 +140,7 @@ async fn tables_and_servers_come_and_go_while_money_moves() {
     }
     daemon.until_ready().await;
 
-    // A slot is lost while money goes on moving: its stream stops and says the way back. On it no scan lacks its part.
+    // A slot is lost while transfers continue: its stream stops and reports the remedy. During the recovery, no scan lacks that server's rows.
     daemon.kill();
     servers[1].drop_slot("shard_b").await;
     daemon.start();
@@ -149,27 +148,27 @@ async fn tables_and_servers_come_and_go_while_money_moves() {
     let stopped = daemon.until_status("the stream stops by name", |status| of_b(status)["state"] == "stopped").await;
     assert!(of_b(&stopped)["cause"].as_str().unwrap().contains("untorn recopy --server shard-b"), "{stopped}");
     sleep(Duration::from_millis(500)).await;
-    let held = HeldCopies::at(&servers[1..2]).await;
-    assert!(daemon.ask(&["recopy", "--tablet", "shard-b"]).status.success());
+    let blocked = BlockedCopies::at(&servers[1..2]).await;
+    assert!(daemon.admin_command(&["recopy", "--tablet", "shard-b"]).status.success());
     let before: u64 = daemon.safe_time().parse().unwrap();
     let safe_times = std::sync::Mutex::new(BTreeSet::new());
-    let look = |status: &Value| {
+    let audit_and_record = |status: &Value| {
         audit(&daemon, servers.len());
         safe_times.lock().unwrap().extend(status["safe_time"].as_str().map(str::to_owned));
     };
     let has_advanced = |status: &Value| {
-        look(status);
+        audit_and_record(status);
         status["safe_time"].as_str().is_some_and(|time| time.parse::<u64>().unwrap() > before)
     };
     daemon.until_status("safe time passes without the server", has_advanced).await;
-    held.release().await;
+    blocked.release().await;
     let all_run = |status: &Value| {
-        look(status);
+        audit_and_record(status);
         let all = status["streams"].as_array().unwrap();
         all.iter().all(|stream| stream["state"] == "running" && stream["cause"].is_null())
     };
     daemon.until_status("the stream takes part again", all_run).await;
-    // Nor does one at a time that is past: without that part it is refused, and says so.
+    // Neither does a scan at a past time: if that server's rows are missing, the scan is refused with an explicit error.
     let safe_times = safe_times.into_inner().unwrap();
     let refused = |time: &&String| match daemon.scan("public.accounts", time, "csv") {
         Ok(_) => {
@@ -188,12 +187,12 @@ async fn tables_and_servers_come_and_go_while_money_moves() {
         until_equal(&daemon, &servers, table).await;
     }
 
-    // It leaves: its rows are not seen any more, and nobody waits for it.
+    // The third server is removed: its rows are no longer visible, and no transaction waits for it.
     daemon.reconfigure(&source_of(old));
-    let checked = daemon.configured(&["check", "--connect"]);
-    let told = String::from_utf8_lossy(&checked.stderr);
-    assert!(checked.status.success() && told.contains("\"shard-c\", which is not named here"), "{checked:?}");
-    assert!(!told.contains("\"shard-b\", which"), "{told}");
+    let checked = daemon.config_command(&["check", "--connect"]);
+    let stderr = String::from_utf8_lossy(&checked.stderr);
+    assert!(checked.status.success() && stderr.contains("\"shard-c\", which is not named here"), "{checked:?}");
+    assert!(!stderr.contains("\"shard-b\", which"), "{stderr}");
     daemon.kill();
     daemon.start();
     for table in ["public.accounts", "public.stuffing"] {
@@ -204,8 +203,7 @@ async fn tables_and_servers_come_and_go_while_money_moves() {
     assert!(daemon.terminate().success(), "{}", daemon.log());
 }
 
-/// A table waits for its turn while another is copied, and nobody holds a lock on it: PostgreSQL may write it anew meanwhile,
-/// and a snapshot from before then sees no rows. Nor are those that row security hides left out without a word.
+/// A table is not locked while it waits for another table's copy. PostgreSQL may rewrite it in the meantime, and an older snapshot then sees no rows. Rows that row-level security hides must not be silently omitted either.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_table_is_copied_as_empty_because_its_rows_are_not_seen() {
     let servers = [Postgres::start().await];
@@ -227,8 +225,8 @@ async fn no_table_is_copied_as_empty_because_its_rows_are_not_seen() {
     let source = source_of(&servers).replace("//postgres@", "//reader@").replace("kind = \"postgres\"\n", slowly);
     let mut daemon = Daemon::new(&source);
     daemon.start();
-    let begun = |status: &Value| status["streams"][0]["copy"]["rows"].as_u64() > Some(0);
-    daemon.until_status("the first table is being copied", begun).await;
+    let has_started = |status: &Value| status["streams"][0]["copy"]["rows"].as_u64() > Some(0);
+    daemon.until_status("the first table is being copied", has_started).await;
     for table in ["prices ALTER price", "sizes ALTER size"] {
         servers[0].execute(&format!("ALTER TABLE {table} TYPE numeric(12, 4)")).await;
     }
@@ -237,7 +235,7 @@ async fn no_table_is_copied_as_empty_because_its_rows_are_not_seen() {
     }
 
     servers[0].execute("ALTER TABLE prices ENABLE ROW LEVEL SECURITY").await;
-    assert!(daemon.ask(&["recopy", "--table", "public.prices"]).status.success());
+    assert!(daemon.admin_command(&["recopy", "--table", "public.prices"]).status.success());
     let cause = |status: &Value| status["streams"][0]["copy"]["cause"].as_str().map(str::to_owned);
     let refused = |status: &Value| cause(status).is_some_and(|cause| cause.contains("BYPASSRLS"));
     daemon.until_status("the copy says what is the matter", refused).await;
@@ -247,8 +245,7 @@ async fn no_table_is_copied_as_empty_because_its_rows_are_not_seen() {
     until_equal(&daemon, &servers, "public.prices").await;
 }
 
-/// Identical rows come and go while their table is added to the publication, and while it is copied again. A long transaction holds
-/// each snapshot up, so the copy has much of what the stream brings after it was begun.
+/// Identical rows are inserted and deleted while their table is added to the publication, and while it is copied again. A long transaction delays each snapshot, so the copy contains much of what the stream delivers after the copy started.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_table_without_a_key_is_copied_while_its_rows_come_and_go() {
     let servers = [Postgres::start().await];
@@ -263,25 +260,25 @@ async fn a_table_without_a_key_is_copied_while_its_rows_come_and_go() {
     daemon.start();
     daemon.until_ready().await;
     let (busy, slow) = (servers[0].connect().await, servers[0].connect().await);
-    // A statement that is cut off may still commit: whoever writes ends by himself.
-    let rests = Arc::new(AtomicBool::new(false));
-    let goes_on = Arc::clone(&rests);
+    // An interrupted statement may still commit, so the writer is asked to stop instead of being aborted.
+    let stop = Arc::new(AtomicBool::new(false));
+    let writer_stop = Arc::clone(&stop);
     let load = tokio::spawn(async move {
-        for n in (0..).take_while(|_| !goes_on.load(Ordering::Relaxed)) {
+        for n in (0..).take_while(|_| !writer_stop.load(Ordering::Relaxed)) {
             let one = "(SELECT ctid FROM bag ORDER BY random() LIMIT 1)";
             let changes = format!(
                 "INSERT INTO bag VALUES ('w' || {n} % 3, {n} % 5), ('w0', 0); DELETE FROM bag WHERE ctid = {one};
                  UPDATE bag SET n = {n} % 5 WHERE ctid = {one}"
             );
-            let began = Instant::now();
+            let started_at = Instant::now();
             busy.batch_execute(&changes).await.unwrap();
-            breathe(began).await;
+            throttle(started_at).await;
         }
     });
     let long = tokio::spawn(async move {
         for n in 0.. {
-            let held = format!("BEGIN; INSERT INTO held VALUES ({n}); SELECT pg_sleep(1); COMMIT");
-            slow.batch_execute(&held).await.unwrap();
+            let sql = format!("BEGIN; INSERT INTO held VALUES ({n}); SELECT pg_sleep(1); COMMIT");
+            slow.batch_execute(&sql).await.unwrap();
         }
     });
     servers[0].execute("ALTER PUBLICATION untorn ADD TABLE bag").await;
@@ -292,10 +289,10 @@ async fn a_table_without_a_key_is_copied_while_its_rows_come_and_go() {
     daemon.until_status("the table is copied", copied).await;
     let rows = || daemon.scan("public.bag", "safe", "csv").map_or(0, |rows| rows.lines().count());
     daemon.until("the table is shown", || (rows() >= 3000).then_some(())).await;
-    assert!(daemon.ask(&["recopy", "--table", "public.bag"]).status.success());
+    assert!(daemon.admin_command(&["recopy", "--table", "public.bag"]).status.success());
     sleep(Duration::from_secs(2)).await;
     daemon.until("the table is shown again", || (rows() >= 3000).then_some(())).await;
-    rests.store(true, Ordering::Relaxed);
+    stop.store(true, Ordering::Relaxed);
     load.await.unwrap();
     long.abort();
     until_equal(&daemon, &servers, "public.bag").await;
@@ -304,7 +301,7 @@ async fn a_table_without_a_key_is_copied_while_its_rows_come_and_go() {
     until_equal(&daemon, &servers, "public.bag").await;
 }
 
-/// Rows without a key are found by what they hold. Once a column is dropped, the server no longer says what stood in it.
+/// Rows without a key are identified by their values. Once a column is dropped, the server no longer sends its old value.
 #[tokio::test(flavor = "multi_thread")]
 async fn rows_without_a_key_go_after_a_column_of_theirs_was_dropped() {
     let servers = [Postgres::start().await];
@@ -323,23 +320,23 @@ async fn rows_without_a_key_go_after_a_column_of_theirs_was_dropped() {
     servers[0].execute("ALTER TABLE bag DROP COLUMN note").await;
     servers[0].execute("DELETE FROM bag WHERE n = 1; UPDATE bag SET n = 7 WHERE n = 2").await;
     until_equal(&daemon, &servers, "public.bag").await;
-    // Nobody looks between the two.
+    // The daemon does not check the table between ADD COLUMN and DROP COLUMN.
     servers[0]
         .execute(
             "ALTER TABLE bag ADD COLUMN passing int; UPDATE bag SET passing = n; ALTER TABLE bag DROP COLUMN passing;
              DELETE FROM bag WHERE n = 3",
         )
         .await;
-    let left = servers[0].execute("SELECT count(*) FROM bag").await[0].parse::<usize>().unwrap();
-    let goes = || {
+    let remaining = servers[0].execute("SELECT count(*) FROM bag").await[0].parse::<usize>().unwrap();
+    let are_deleted = || {
         let rows = daemon.scan("public.bag", "safe", "csv").ok()?;
         let of_three = rows.lines().filter(|row| row.split(',').nth(1) == Some("3")).count();
-        (of_three == 0 && (left..=left + 1).contains(&rows.lines().count())).then_some(())
+        (of_three == 0 && (remaining..=remaining + 1).contains(&rows.lines().count())).then_some(())
     };
-    daemon.until("the deleted rows are gone", goes).await;
+    daemon.until("the deleted rows are gone", are_deleted).await;
 }
 
-/// Nothing is sent of rows that stand already when more columns or rows of a table are published.
+/// When more columns or rows of a table are published, the server sends nothing for the existing rows.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_published_later_of_a_table_is_copied() {
     let server = Postgres::start().await;
@@ -367,8 +364,7 @@ async fn what_is_published_later_of_a_table_is_copied() {
     }
 }
 
-/// Nothing is sent of rows that are written anew in their place, nor of what happens while a table is not published; and a key
-/// that may be deferred tells no rows apart while a transaction moves them.
+/// The server sends nothing for rows that a table rewrite changes, nor for changes made while a table is not published. A deferrable key does not identify rows while a transaction swaps its values.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_went_by_unsent_is_copied() {
     let server = Postgres::start().await;
@@ -388,13 +384,13 @@ async fn what_went_by_unsent_is_copied() {
     daemon.until_ready().await;
     let becomes = async |what: &str, sql: &str, table: &str, rows: &[&str]| {
         servers[0].execute(sql).await;
-        let shown = || {
+        let is_visible = || {
             let scanned = daemon.scan(table, "safe", "csv").ok()?;
             let mut found: Vec<_> = scanned.lines().collect();
             found.sort_unstable();
             (found == rows).then_some(())
         };
-        daemon.until(what, shown).await;
+        daemon.until(what, is_visible).await;
     };
     becomes("keys are swapped", "UPDATE swapped SET id = id % 3 + 1", "public.swapped", &["1,three", "2,one", "3,two"])
         .await;

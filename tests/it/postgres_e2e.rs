@@ -1,8 +1,7 @@
-//! The daemon against real PostgreSQL servers: money moves between them, and no scan of the replica is torn, whoever is
-//! killed, and when.
+//! The daemon against real PostgreSQL servers: money is transferred between them, and no scan of the replica is torn, no matter when the daemon is killed.
 
 use crate::support::daemon::{Daemon, postgres_replica, source_of};
-use crate::support::pace::breathe;
+use crate::support::pace::throttle;
 use crate::support::postgres::{Postgres, execute};
 use crate::support::tables::until_equal;
 use rand::rngs::SmallRng;
@@ -13,11 +12,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
-/// Accounts of one server, and what each holds at first.
+/// The number of accounts per server, and each account's initial balance.
 pub(crate) const ACCOUNTS: i64 = 50;
 pub(crate) const BALANCE: i64 = 1000;
 
-/// Servers with accounts, the legs of transfers, and rows that make the copy long.
+/// Starts servers with accounts, a table for the legs of transfers, and `filler` rows that make the copy take longer.
 pub(crate) async fn bank(servers: usize, filler: u32) -> Vec<Postgres> {
     let mut bank = Vec::new();
     for server in 0..servers as i64 {
@@ -39,15 +38,14 @@ pub(crate) async fn bank(servers: usize, filler: u32) -> Vec<Postgres> {
     bank
 }
 
-/// Moves money from account to account until told to stop: over two servers by two-phase commit, either way round, or on
-/// one; some are rolled back.
+/// Transfers money between accounts until `stop` is set: across two servers by two-phase commit, committed in either order, or within one server. Some transfers are rolled back.
 async fn move_money(servers: &[String], teller: u64, stop: &AtomicBool, moved: &AtomicU64) {
     let mut rng = SmallRng::seed_from_u64(teller);
     let mut sessions = Vec::new();
     for url in servers {
         let (session, connection) = tokio_postgres::connect(url, tokio_postgres::NoTls).await.unwrap();
         tokio::spawn(connection);
-        // Two tellers may lock one another out over two servers, which no server sees.
+        // Two tellers may deadlock across two servers, which neither server can detect.
         execute(&session, "SET lock_timeout = '200ms'").await;
         sessions.push(session);
     }
@@ -103,12 +101,12 @@ async fn move_money(servers: &[String], teller: u64, stop: &AtomicBool, moved: &
                 execute(session, "ROLLBACK").await;
             }
         }
-        // Every audit reads all legs: at one pace, a test that takes long would take ever longer.
+        // Every audit reads all legs, so at a constant rate a long test would keep getting slower.
         sleep(Duration::from_millis((20 + number / 10).min(200))).await;
     }
 }
 
-/// Lets tellers move money until it is dropped or stopped.
+/// Background tasks that transfer money until they are stopped.
 pub(crate) struct Tellers {
     stop: Arc<AtomicBool>,
     moved: Arc<AtomicU64>,
@@ -127,7 +125,7 @@ impl Tellers {
         Self { stop, moved, tasks }
     }
 
-    /// How many transfers were committed so far: the crash laboratory waits for them.
+    /// Returns how many transfers have committed so far. The crash tests in `tests/laboratory` wait for this to grow.
     #[allow(dead_code, reason = "the laboratory uses it")]
     pub(crate) fn moved(&self) -> u64 {
         self.moved.load(Ordering::Relaxed)
@@ -142,7 +140,7 @@ impl Tellers {
     }
 }
 
-/// Reads the replica at every read point; what is shown must be whole. Answers how many scans were.
+/// Scans the replica at `safe` and `latest`, and asserts that no visible transfer is torn. Returns how many scans succeeded.
 pub(crate) fn audit(daemon: &Daemon, servers: usize) -> u64 {
     let mut scans = 0;
     for at in ["safe", "latest"] {
@@ -160,7 +158,7 @@ pub(crate) fn audit(daemon: &Daemon, servers: usize) -> u64 {
                 let seen = legs.entry(cells[0]).or_default();
                 *seen = (seen.0 + 1, cells[2].parse().unwrap());
             }
-            let torn: Vec<_> = legs.iter().filter(|(_, (seen, of))| seen != of).collect();
+            let torn: Vec<_> = legs.iter().filter(|(_, (seen, expected))| seen != expected).collect();
             assert!(torn.is_empty(), "torn transfers at {at}: {torn:?}");
             scans += 1;
         }
@@ -204,9 +202,9 @@ async fn money_moves_between_servers_and_no_scan_is_torn() {
         daemon.start();
         let until = Instant::now() + Duration::from_millis(rng.random_range(500..3000));
         while Instant::now() < until {
-            let asked = Instant::now();
+            let started_at = Instant::now();
             scans += audit(&daemon, bank.len());
-            breathe(asked).await;
+            throttle(started_at).await;
         }
         daemon.kill();
     }
@@ -225,7 +223,7 @@ async fn money_moves_between_servers_and_no_scan_is_torn() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_table_is_known_after_a_large_prepared_transaction_spoke_of_it_first() {
+async fn a_table_is_known_after_a_large_prepared_transaction_described_it_first() {
     let servers = [Postgres::start_with(&["logical_decoding_work_mem=64kB"]).await];
     servers[0].execute("CREATE TABLE t (id int PRIMARY KEY); CREATE PUBLICATION untorn FOR ALL TABLES").await;
     let mut daemon = Daemon::new(&source_of(&servers));
@@ -249,7 +247,7 @@ async fn status_waits_for_a_backlog() {
     for rows in [1, 30_000] {
         server.execute(&format!("INSERT INTO t SELECT generate_series(1, {rows}) ON CONFLICT DO NOTHING")).await;
         daemon.start();
-        assert!(daemon.ask(&["status", "--wait", "--timeout", "100s"]).status.success(), "{}", daemon.log());
+        assert!(daemon.admin_command(&["status", "--wait", "--timeout", "100s"]).status.success(), "{}", daemon.log());
         assert_eq!(replica.execute("SELECT count(*) FROM t").await, [rows.to_string()]);
         daemon.terminate();
     }

@@ -1,5 +1,4 @@
-//! What is wrong at a server is said in one clear line, and goes on when it is mended; what PostgreSQL can send arrives
-//! as the server holds it.
+//! A problem at a source server is reported in one clear line, and replication resumes once it is fixed. Everything that PostgreSQL can send arrives as the server stores it.
 
 use crate::support::daemon::{Daemon, source_of, source_tablet};
 use crate::support::postgres::{Postgres, execute};
@@ -8,7 +7,7 @@ use std::time::Duration;
 
 const TABLE: &str = "CREATE TABLE t (id int PRIMARY KEY, v text); CREATE PUBLICATION untorn FOR ALL TABLES";
 
-/// Waits until the first stream does not run, and its cause holds all of this: in one line, and SQL below it.
+/// Waits until the first stream is in `state` and its cause contains all of `parts`. The cause must be one line, optionally followed by SQL.
 async fn until_cause(daemon: &Daemon, state: &str, parts: &[&str]) {
     let status = daemon
         .until_status(&format!("{state} because of {parts:?}"), |status| {
@@ -20,11 +19,11 @@ async fn until_cause(daemon: &Daemon, state: &str, parts: &[&str]) {
     let cause = status["streams"][0]["cause"].as_str().unwrap();
     let sentence = cause.split_once("; run there:\n").map_or(cause, |(sentence, _sql)| sentence);
     assert!(!sentence.contains('\n') && sentence.contains("shard-a"), "{cause}");
-    assert_eq!(daemon.ask(&["status"]).status.code(), Some(0));
+    assert_eq!(daemon.admin_command(&["status"]).status.code(), Some(0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wrong_password_is_said_and_mended() {
+async fn a_wrong_password_is_reported_and_fixed() {
     let server = Postgres::start().await;
     server.execute(TABLE).await;
     server.execute("CREATE ROLE replicator LOGIN REPLICATION PASSWORD 'right'; GRANT SELECT ON t TO replicator").await;
@@ -40,7 +39,7 @@ async fn a_wrong_password_is_said_and_mended() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_missing_publication_and_a_low_wal_level_are_said_and_mended() {
+async fn a_missing_publication_and_a_low_wal_level_are_reported_and_fixed() {
     let mut server = Postgres::start_with(&["wal_level=replica"]).await;
     server.execute("CREATE TABLE t (id int PRIMARY KEY, v text); INSERT INTO t VALUES (1, 'a')").await;
     let mut daemon = Daemon::new(&source_of(std::slice::from_ref(&server)));
@@ -57,7 +56,7 @@ async fn a_missing_publication_and_a_low_wal_level_are_said_and_mended() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slot_in_use_is_said_and_waited_for() {
+async fn a_slot_in_use_is_reported_and_waited_for() {
     let servers = [Postgres::start().await];
     let server = &servers[0];
     server.execute(TABLE).await;
@@ -65,18 +64,18 @@ async fn a_slot_in_use_is_said_and_waited_for() {
     daemon.start();
     daemon.until_ready().await;
     daemon.signal("STOP");
-    // Another reader of the slot: this daemon's own folder, copied, would be one.
-    let mut taker = server.take_slot("shard_a").await;
+    // Another consumer takes the slot, as a daemon running on a copy of this data directory would.
+    let mut consumer = server.take_slot("shard_a").await;
     daemon.signal("CONT");
     until_cause(&daemon, "waiting", &["slot \"shard_a\" is in use by process"]).await;
-    taker.kill().unwrap();
-    taker.wait().unwrap();
+    consumer.kill().unwrap();
+    consumer.wait().unwrap();
     server.execute("INSERT INTO t VALUES (2, 'b')").await;
     until_equal(&daemon, &servers, "public.t").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slot_that_is_gone_stops_the_stream() {
+async fn a_dropped_slot_stops_the_stream() {
     let servers = [Postgres::start().await];
     let server = &servers[0];
     server.execute(TABLE).await;
@@ -89,27 +88,27 @@ async fn a_slot_that_is_gone_stops_the_stream() {
     until_cause(&daemon, "stopped", &["slot \"shard_a\" is gone", "copy this source server again"]).await;
 }
 
-/// What is sent of a large transaction before its end stays on the tablets no longer than the source keeps it.
-async fn rolled_back_chunks_go(daemon: &Daemon, server: &Postgres) {
+/// Checks that the chunks of an in-progress transaction are removed from the tablets once the source rolls them back.
+async fn check_rolled_back_chunks_are_discarded(daemon: &Daemon, server: &Postgres) {
     let sum = |name: &str| -> Option<f64> {
         let text = daemon.metrics();
         let values = text.lines().filter_map(|line| line.strip_prefix(name)?.split_once(' ')?.1.parse::<f64>().ok());
         (!text.is_empty()).then(|| values.sum())
     };
-    let held = || sum("untorn_provisional_records{");
-    daemon.until("no provisional record", || held().filter(|held| *held == 0.0)).await;
+    let provisional = || sum("untorn_provisional_records{");
+    daemon.until("no provisional record", || provisional().filter(|held| *held == 0.0)).await;
     let reconnects = sum("untorn_stream_reconnects_total").unwrap_or_default();
     let session = server.connect().await;
     execute(&session, "BEGIN; INSERT INTO t SELECT 50000 + n, repeat('z', 200) FROM generate_series(1, 20000) n").await;
-    // Its walsender sends a block whenever something else makes it decode on.
-    let staged = daemon.until("provisional records of it", || held().filter(|held| *held > 0.0)).await;
+    // The walsender sends a chunk whenever other activity makes it continue decoding.
+    let staged = daemon.until("provisional records of it", || provisional().filter(|held| *held > 0.0)).await;
     execute(&session, "SAVEPOINT s; INSERT INTO t SELECT 80000 + n, repeat('z', 200) FROM generate_series(1, 20000) n")
         .await;
-    daemon.until("more of them", || held().filter(|held| *held > staged + 10_000.0)).await;
+    daemon.until("more of them", || provisional().filter(|held| *held > staged + 10_000.0)).await;
     execute(&session, "ROLLBACK TO s").await;
-    daemon.until("those before the savepoint only", || held().filter(|held| *held <= 20_000.0)).await;
+    daemon.until("those before the savepoint only", || provisional().filter(|held| *held <= 20_000.0)).await;
     execute(&session, "ROLLBACK").await;
-    daemon.until("no provisional record of it", || held().filter(|held| *held == 0.0)).await;
+    daemon.until("no provisional record of it", || provisional().filter(|held| *held == 0.0)).await;
     assert_eq!(sum("untorn_stream_reconnects_total").unwrap_or_default(), reconnects, "over one connection");
 }
 
@@ -142,7 +141,7 @@ async fn everything_that_a_server_can_send_arrives_as_it_is() {
     daemon.start();
     daemon.until_ready().await;
 
-    // Large transactions, streamed before their end, with savepoints rolled back; one of them is rolled back whole.
+    // Large transactions that are streamed while in progress, with rolled-back savepoints. One is rolled back entirely.
     for (gid, from, end) in [("large", 0, "COMMIT"), ("gone", 100_000, "ROLLBACK")] {
         let session = server.connect().await;
         let insert = |offset: u32| {
@@ -158,7 +157,7 @@ async fn everything_that_a_server_can_send_arrives_as_it_is() {
         execute(&session, &format!("PREPARE TRANSACTION '{gid}'")).await;
         execute(&session, &format!("{end} PREPARED '{gid}'")).await;
     }
-    rolled_back_chunks_go(&daemon, server).await;
+    check_rolled_back_chunks_are_discarded(&daemon, server).await;
     server
         .execute("BEGIN; INSERT INTO t SELECT 50000 + n, repeat('z', 200) FROM generate_series(1, 5000) n; ROLLBACK")
         .await;
@@ -221,20 +220,20 @@ async fn a_prepared_transaction_outlives_restarts_and_sigterm_drains() {
     daemon.start();
     daemon.until_ready().await;
     daemon.until_waits_for("open", "commit", None).await;
-    // A server that is shut down must not wait for the daemon, which finds it again; so it does after a crash.
+    // A server's shutdown must not wait for the daemon. The daemon reconnects afterwards, as it does after a crash.
     servers[1].stop();
-    // Every server is asked how far it is: the transaction may have a part there.
+    // Every server is queried for its position, because the transaction may have a branch there.
     servers[0].execute("BEGIN; INSERT INTO t VALUES (31, 'alone'); PREPARE TRANSACTION 'alone'").await;
     servers[0].execute("COMMIT PREPARED 'alone'").await;
     daemon.until("it misses the server", || daemon.log().contains("does not answer").then_some(())).await;
-    // It is asked ten times a second.
+    // The stopped server is queried ten times a second.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let log = daemon.log();
-    let mut said: Vec<_> = log.lines().filter_map(|line| line.split_once(" WARN ")).map(|(_, said)| said).collect();
-    let all = said.len();
-    said.sort_unstable();
-    said.dedup();
-    assert_eq!(said.len(), all, "something is said again and again\n{log}");
+    let mut warnings: Vec<_> = log.lines().filter_map(|line| line.split_once(" WARN ")).map(|(_, said)| said).collect();
+    let all = warnings.len();
+    warnings.sort_unstable();
+    warnings.dedup();
+    assert_eq!(warnings.len(), all, "something is said again and again\n{log}");
     servers[1].start_server().await;
     servers[0].kill();
     servers[0].start_server().await;
@@ -247,23 +246,23 @@ async fn a_prepared_transaction_outlives_restarts_and_sigterm_drains() {
         })
         .await;
     daemon.kill();
-    // One branch ends while nobody pulls, the other after the start.
+    // One branch commits while the daemon is down, the other after it has started.
     servers[0].execute("COMMIT PREPARED 'open'").await;
     daemon.start();
     daemon.until_ready().await;
     daemon
         .until("the transaction is shown whole", || {
             let rows = daemon.scan("public.t", "safe", "csv").ok()?;
-            let shown = rows.lines().filter(|row| row.ends_with("open")).count();
-            assert_ne!(shown, 1, "torn: {rows}");
-            (shown == 2).then_some(())
+            let visible = rows.lines().filter(|row| row.ends_with("open")).count();
+            assert_ne!(visible, 1, "torn: {rows}");
+            (visible == 2).then_some(())
         })
         .await;
     daemon.kill();
     daemon.start();
     servers[1].execute("COMMIT PREPARED 'open'").await;
     until_equal(&daemon, &servers, "public.t").await;
-    daemon.until_over("open").await;
+    daemon.until_finished("open").await;
     assert!(daemon.terminate().success(), "{}", daemon.log());
 }
 
@@ -281,13 +280,13 @@ async fn two_databases_of_one_server_are_two_tablets() {
         Daemon::new(&format!("[source]\nkind = \"postgres\"\ngid_pattern = '^(?<txn>.+):[ab]$'\n{tablets}"));
     daemon.start();
     daemon.until_ready().await;
-    let shown = |rows: &str| {
+    let sorted_lines = |rows: &str| {
         let mut rows: Vec<_> = rows.lines().map(str::to_owned).collect();
         rows.sort_unstable();
         rows
     };
-    assert_eq!(shown(&daemon.scan("public.t", "safe", "csv").unwrap()), ["1,a", "11,b", "12,b", "2,a"]);
-    // A gid is one transaction's in the whole server: each database's branch has its own.
+    assert_eq!(sorted_lines(&daemon.scan("public.t", "safe", "csv").unwrap()), ["1,a", "11,b", "12,b", "2,a"]);
+    // A gid is unique across the entire server, so each database's branch needs its own.
     execute(&a, "BEGIN; UPDATE t SET v = 'pay' WHERE id = 1; PREPARE TRANSACTION 'pay:a'").await;
     execute(&b, "BEGIN; UPDATE t SET v = 'pay' WHERE id = 11; PREPARE TRANSACTION 'pay:b'").await;
     execute(&b, "COMMIT PREPARED 'pay:b'").await;
@@ -306,11 +305,11 @@ async fn two_databases_of_one_server_are_two_tablets() {
     daemon
         .until("only its own rows are gone", || {
             let rows = daemon.scan("public.t", "safe", "csv").ok()?;
-            (shown(&rows) == ["11,pay", "12,b", "3,new"]).then_some(())
+            (sorted_lines(&rows) == ["11,pay", "12,b", "3,new"]).then_some(())
         })
         .await;
     daemon.kill();
     daemon.start();
     daemon.until_ready().await;
-    assert_eq!(shown(&daemon.scan("public.t", "safe", "csv").unwrap()), ["11,pay", "12,b", "3,new"]);
+    assert_eq!(sorted_lines(&daemon.scan("public.t", "safe", "csv").unwrap()), ["11,pay", "12,b", "3,new"]);
 }

@@ -1,7 +1,4 @@
-//! The life of an installation, told once from its first copy to its last check: a schema with every type, pgbench and
-//! two-phase commits together, columns and tables that change, a primary that dies and a standby that takes its place, a
-//! slot whose WAL is recycled, a third server, a slot that is dropped. The daemon is killed in each chapter, `verify` finds
-//! the replica equal after each, and at the end the rows that were damaged by hand and no others.
+//! One scenario that follows an installation from its first copy to its last check: a schema with every type, pgbench concurrently with two-phase commits, changing columns and tables, a failover to a standby, a slot whose WAL is recycled, a third server, a dropped slot. The daemon is killed in each phase, and after each `verify` must find the replica equal. At the end it must find exactly the rows that were deliberately damaged.
 
 use crate::damaged_rows::damage;
 use crate::every_row;
@@ -12,22 +9,22 @@ use crate::support::tables::until_equal;
 use serde_json::Value;
 use std::time::Duration;
 
-/// What lives together: servers, the first one's standby, the daemon, and what loads them.
+/// The servers, the first server's standby, the daemon, and the load generators.
 struct Installation {
     servers: Vec<Postgres>,
-    /// The first server's standby, until it takes its place.
+    /// The first server's standby, until it is promoted.
     standby: Option<Postgres>,
-    /// The hosts of the first server's URL.
-    first: String,
-    /// How many servers take part.
-    takes_part: usize,
+    /// The first server's URL, which lists both the standby and the primary.
+    first_url: String,
+    /// How many of the servers are configured as sources.
+    source_count: usize,
     daemon: Daemon,
     tellers: Option<Tellers>,
     pgbench: Option<Running>,
 }
 
 impl Installation {
-    /// Three servers with accounts; the first has every type, a table without a key and pgbench's tables, too.
+    /// Starts three servers with accounts. The first also has a table of every type, a table without a key, and pgbench's tables.
     async fn new() -> Self {
         let servers = bank(3, 3_000).await;
         servers[0].execute("ALTER SYSTEM SET wal_keep_size = '2GB'").await;
@@ -41,44 +38,44 @@ impl Installation {
             )
             .await;
         servers[0].pgbench(&["-i", "-q"]).wait();
-        // Every chapter compares all rows, and most of a hundred thousand say nothing new.
+        // Every phase compares all rows, and most of the 100,000 would add nothing.
         servers[0].execute("DELETE FROM pgbench_accounts WHERE aid % 20 > 0").await;
         let standby = servers[0].standby().await;
-        let first = format!(
+        let first_url = format!(
             "postgres://postgres@127.0.0.1:{},127.0.0.1:{}/postgres?sslmode=disable",
             standby.port(),
             servers[0].port()
         );
         let daemon = Daemon::new("");
         let standby = Some(standby);
-        Self { servers, standby, first, takes_part: 2, daemon, tellers: None, pgbench: None }
+        Self { servers, standby, first_url, source_count: 2, daemon, tellers: None, pgbench: None }
     }
 
     fn configure(&self) {
         let tablet = |(server, letter): (&Postgres, char)| match letter {
-            'a' => source_tablet("shard-a", &self.first),
+            'a' => source_tablet("shard-a", &self.first_url),
             letter => source_tablet(&format!("shard-{letter}"), &server.url("postgres")),
         };
-        let tablets = self.taking_part().iter().zip('a'..).map(tablet).collect::<String>();
+        let tablets = self.sources().iter().zip('a'..).map(tablet).collect::<String>();
         self.daemon.reconfigure(&format!("[source]\nkind = \"postgres\"\n{tablets}"));
     }
 
-    fn taking_part(&self) -> &[Postgres] {
-        &self.servers[..self.takes_part]
+    fn sources(&self) -> &[Postgres] {
+        &self.servers[..self.source_count]
     }
 
-    fn load(&mut self) {
-        self.tellers = Some(Tellers::start(self.taking_part(), 2));
+    fn start_load(&mut self) {
+        self.tellers = Some(Tellers::start(self.sources(), 2));
         self.pgbench = Some(self.servers[0].pgbench(&["-n", "-c", "1", "-R", "40", "-T", "600"]));
     }
 
-    /// Ends the load; the next tellers count their transfers anew.
-    async fn rest(&mut self) {
+    /// Stops the load and deletes all legs, because the next tellers number their transfers from zero again.
+    async fn stop_load(&mut self) {
         self.pgbench.take();
         assert!(self.tellers.take().unwrap().stop().await > 0);
-        // As one transaction: between two, a reader would see half of each transfer, and rightly so.
+        // Delete in one distributed transaction: between two separate ones, a reader would correctly see half of each transfer.
         for sql in ["BEGIN; DELETE FROM legs; PREPARE TRANSACTION 'rest'", "COMMIT PREPARED 'rest'"] {
-            for server in self.taking_part() {
+            for server in self.sources() {
                 server.execute(sql).await;
             }
         }
@@ -93,33 +90,33 @@ impl Installation {
         let run = |status: &Value| {
             let streams = status["streams"].as_array().unwrap();
             let runs = |stream: &Value| stream["state"] == "running" && stream["copy"]["state"] == "done";
-            status["ready"] == true && streams.len() == self.takes_part && streams.iter().all(runs)
+            status["ready"] == true && streams.len() == self.source_count && streams.iter().all(runs)
         };
         self.daemon.until_status("every stream runs", run).await;
     }
 
-    async fn until_stopped(&self, stream: usize, says: &str) {
+    async fn until_stopped(&self, stream: usize, expected: &str) {
         let stopped = |status: &Value| status["streams"][stream]["state"] == "stopped";
         let status = self.daemon.until_status("a stream stops by name", stopped).await;
         let cause = status["streams"][stream]["cause"].as_str().unwrap();
-        assert!(cause.contains(says) && cause.contains("untorn recopy --server"), "{cause}");
+        assert!(cause.contains(expected) && cause.contains("untorn recopy --server"), "{cause}");
     }
 
-    /// Nothing is torn, and every row of every table is what its server has.
-    async fn check(&self, chapter: &str) {
+    /// Asserts that nothing is torn, and that every row of every table equals its source.
+    async fn check(&self, phase: &str) {
         self.until_all_run().await;
-        self.daemon.until("whole scans", || (audit(&self.daemon, self.takes_part) > 0).then_some(())).await;
+        self.daemon.until("whole scans", || (audit(&self.daemon, self.source_count) > 0).then_some(())).await;
         let equal = || {
             let (code, report) = self.verify();
-            // It may say that it cannot tell, while a table is being copied; that rows differ it may not.
-            assert_eq!(differences(&report), Vec::<String>::new(), "{chapter}");
+            // While a table is being copied, `verify` may be inconclusive, but it must not report differing rows.
+            assert_eq!(differences(&report), Vec::<String>::new(), "{phase}");
             (code == 0).then_some(())
         };
-        self.daemon.until(&format!("{chapter}: equal"), equal).await;
+        self.daemon.until(&format!("{phase}: equal"), equal).await;
     }
 
     fn verify(&self) -> (i32, Value) {
-        let output = self.daemon.ask(&["verify", "--format", "json"]);
+        let output = self.daemon.admin_command(&["verify", "--format", "json"]);
         (output.status.code().unwrap(), json_lines(&output).pop().unwrap_or_default())
     }
 
@@ -144,14 +141,14 @@ impl Installation {
             .await;
         let name = every_row::NAME;
         self.servers[0].execute(&format!("INSERT INTO {name} VALUES {}", every_row::values(4))).await;
-        // The publication is looked at every two seconds.
+        // The publication is polled every two seconds.
         until_equal(&self.daemon, &self.servers[..2], "public.filler").await;
         until_equal(&self.daemon, &self.servers[..2], "public.later").await;
         until_equal(&self.daemon, &self.servers[..1], "public.bag").await;
     }
 
     async fn the_primary_dies(&mut self) {
-        self.rest().await;
+        self.stop_load().await;
         for server in &self.servers[..2] {
             let first = if std::ptr::eq(server, &self.servers[0]) { 0 } else { 1000 };
             let amount = if first == 0 { -5 } else { 5 };
@@ -162,7 +159,7 @@ impl Installation {
             server.execute(&sql).await;
         }
         let mut standby = self.standby.take().unwrap();
-        // First, or it might take what autovacuum writes and the standby never gets.
+        // Kill the daemon first, or it might consume WAL from autovacuum that the standby never receives.
         self.daemon.kill();
         let flushed = self.servers[0].execute("SELECT pg_current_wal_flush_lsn()").await;
         let received = format!("SELECT pg_last_wal_replay_lsn() >= '{}'", flushed[0]);
@@ -178,7 +175,7 @@ impl Installation {
         self.servers[0] = standby;
         self.servers[1].execute("COMMIT PREPARED 'over'").await;
         self.servers[0].execute("COMMIT PREPARED 'over'").await;
-        self.load();
+        self.start_load();
     }
 
     async fn wal_is_recycled(&mut self) {
@@ -197,7 +194,7 @@ impl Installation {
         server.execute("SELECT pg_reload_conf()").await;
         self.daemon.start();
         self.until_stopped(1, "is lost").await;
-        assert!(self.daemon.ask(&["recopy", "--tablet", "shard-b"]).status.success());
+        assert!(self.daemon.admin_command(&["recopy", "--tablet", "shard-b"]).status.success());
         self.restart();
     }
 
@@ -205,10 +202,10 @@ impl Installation {
         let change = "ALTER TABLE filler ADD COLUMN note text NOT NULL DEFAULT 'as ever';
             CREATE TABLE later (id int PRIMARY KEY, more int)";
         self.servers[2].execute(change).await;
-        self.rest().await;
-        self.takes_part = 3;
+        self.stop_load().await;
+        self.source_count = 3;
         self.configure();
-        self.load();
+        self.start_load();
         for _ in 0..3 {
             self.restart();
             tokio::time::sleep(Duration::from_millis(500)).await;
@@ -220,11 +217,11 @@ impl Installation {
         self.servers[2].drop_slot("shard_c").await;
         self.daemon.start();
         self.until_stopped(2, "is gone").await;
-        assert!(self.daemon.ask(&["recopy", "--tablet", "shard-c"]).status.success());
+        assert!(self.daemon.admin_command(&["recopy", "--tablet", "shard-c"]).status.success());
         self.restart();
     }
 
-    /// Rows are damaged behind the replica's back: they are found, and no others.
+    /// Changes rows at the source without replicating the changes. `verify` must find exactly those rows.
     async fn damage_is_found(&mut self) {
         damage(&self.servers[0], "UPDATE bag SET n = -1 WHERE ctid = (SELECT ctid FROM bag WHERE n = 2 LIMIT 1)").await;
         damage(&self.servers[1], "UPDATE filler SET note = 'damaged' WHERE id = 1000100").await;
@@ -238,19 +235,19 @@ impl Installation {
     }
 }
 
-/// Each row that differs: how, and the first column of its key.
+/// Returns the kind of difference and the first key column of each row that differs.
 fn differences(report: &Value) -> Vec<String> {
     let tables = report["tables"].as_array().cloned().unwrap_or_default();
     let of_table = |table: &Value| table["differences"].as_array().cloned().unwrap_or_default();
-    let told = |found: Value| format!("{} {}", found["kind"].as_str().unwrap(), found["key"][0][1].as_str().unwrap());
-    tables.iter().flat_map(of_table).map(told).collect()
+    let describe = |found: Value| format!("{} {}", found["kind"].as_str().unwrap(), found["key"][0][1].as_str().unwrap());
+    tables.iter().flat_map(of_table).map(describe).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn an_installation_lives_through_everything() {
     let mut life = Installation::new().await;
     life.configure();
-    life.load();
+    life.start_load();
     life.daemon.start();
     life.check("copied under load").await;
     life.columns_and_tables_change().await;
@@ -263,7 +260,7 @@ async fn an_installation_lives_through_everything() {
     life.check("with a third server").await;
     life.a_slot_is_dropped().await;
     life.check("after a slot was dropped").await;
-    life.rest().await;
+    life.stop_load().await;
     life.damage_is_found().await;
     let accounts = life.daemon.scan("public.accounts", "safe", "csv").unwrap();
     let sum: i64 = accounts.lines().map(|line| line.split(',').nth(1).unwrap().parse::<i64>().unwrap()).sum();

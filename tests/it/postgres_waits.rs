@@ -1,4 +1,4 @@
-//! Whatever waits says what it waits for (rule "say why"): each cause brought about by a fault of real servers and processes.
+//! Everything that waits reports what it waits for (rule "say why"). Each cause is provoked by injecting a fault into real servers and processes.
 
 use crate::loop_disk::LoopDisk;
 use crate::support::daemon::{Daemon, free_port, source_of};
@@ -20,7 +20,7 @@ async fn servers(count: usize) -> Vec<Postgres> {
     servers
 }
 
-/// Prepares a write of a row.
+/// Prepares a transaction that writes one row.
 async fn prepare(server: &Postgres, gid: &str, id: u32) {
     let write = format!("INSERT INTO t VALUES ({id}, '{gid}') ON CONFLICT (id) DO UPDATE SET v = excluded.v");
     server.execute(&format!("BEGIN; {write}; PREPARE TRANSACTION '{gid}'")).await;
@@ -35,7 +35,7 @@ async fn pay(server: &Postgres, gid: &str, id: u32) {
     commit(server, gid).await;
 }
 
-/// Writes a row by an ordinary transaction, and answers what the replica calls it.
+/// Writes a row in an ordinary transaction, and returns that transaction's name at the replica.
 async fn write(stream: &str, server: &Postgres, id: u32) -> String {
     let session = server.connect().await;
     execute(&session, "BEGIN").await;
@@ -45,7 +45,7 @@ async fn write(stream: &str, server: &Postgres, id: u32) -> String {
     format!("{stream}:{}", xid[0])
 }
 
-/// A daemon over these servers with embedded tablets, ready.
+/// Starts a daemon for `servers` with the extra configuration `sections`, and waits until it is ready.
 async fn running(servers: &[Postgres], sections: &str) -> Daemon {
     let mut daemon = Daemon::new(&format!("{}{sections}", source_of(servers)));
     daemon.start();
@@ -53,14 +53,14 @@ async fn running(servers: &[Postgres], sections: &str) -> Daemon {
     daemon
 }
 
-/// Waits until readers are shown this many rows.
+/// Waits until `count` rows are visible to readers.
 async fn until_rows(daemon: &Daemon, count: usize) {
-    let shown = || daemon.scan("public.t", "safe", "csv").is_ok_and(|rows| rows.lines().count() == count);
-    daemon.until(&format!("{count} rows are shown"), || shown().then_some(())).await;
+    let is_visible = || daemon.scan("public.t", "safe", "csv").is_ok_and(|rows| rows.lines().count() == count);
+    daemon.until(&format!("{count} rows are shown"), || is_visible().then_some(())).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn explain_names_the_server_that_holds_a_transaction() {
+async fn explain_names_the_server_that_blocks_a_transaction() {
     let servers = servers(2).await;
     let (a, b) = (&servers[0], &servers[1]);
     let daemon = running(&servers, "").await;
@@ -70,21 +70,21 @@ async fn explain_names_the_server_that_holds_a_transaction() {
     daemon.until_waits_for("open", "commit", Some("shard-a")).await;
 
     b.signal_walsender("shard_b", "STOP").await;
-    // A server that has flushed nothing since its last word holds nobody.
+    // A server that has flushed nothing since its last message blocks no transaction.
     write("shard-b", b, 3).await;
     commit(a, "open").await;
-    let behind = write("shard-a", a, 2).await;
+    let later = write("shard-a", a, 2).await;
     let found = daemon.until_waits_for("open", "discovery", Some("shard-b")).await;
     assert_eq!((&found["status"], &found["commit_known"]), (&"WAITING_TO_COMMIT".into(), &true.into()));
-    let found = daemon.until_waits_for(&behind, "cut", Some("shard-b")).await;
+    let found = daemon.until_waits_for(&later, "cut", Some("shard-b")).await;
     assert!(found["waits_for"]["text"].as_str().unwrap().contains("open"), "{found}");
     let status = daemon.until_status("held by shard-b", |status| status["held_by"] == "shard-b").await;
     assert_eq!(status["transactions"]["waiting_to_commit"], 2);
     assert_eq!(daemon.scan("public.t", "latest", "csv").unwrap(), "", "neither is shown");
 
     b.signal_walsender("shard_b", "CONT").await;
-    daemon.until_over("open").await;
-    daemon.until_over(&behind).await;
+    daemon.until_finished("open").await;
+    daemon.until_finished(&later).await;
     daemon
         .until("all are shown", || {
             let rows = daemon.scan("public.t", "safe", "csv").ok()?;
@@ -100,7 +100,7 @@ async fn explain_names_the_server_that_holds_a_transaction() {
 async fn a_start_waits_for_the_copy_and_for_what_was_prepared_meanwhile() {
     let servers = servers(2).await;
     let (a, b) = (&servers[0], &servers[1]);
-    // An orphan keeps the slot of one server from being created.
+    // An orphaned prepared transaction blocks the creation of one server's slot.
     prepare(b, "orphan", 7).await;
     let mut daemon = Daemon::new(&source_of(&servers));
     daemon.start();
@@ -130,7 +130,7 @@ async fn a_start_waits_for_the_copy_and_for_what_was_prepared_meanwhile() {
     assert!(daemon.scan("public.t", "safe", "csv").unwrap_err().contains("not ready"));
     commit(a, "meanwhile").await;
     daemon.until_ready().await;
-    daemon.until_over(&early).await;
+    daemon.until_finished(&early).await;
     until_rows(&daemon, 2).await;
 }
 
@@ -145,7 +145,7 @@ async fn a_gid_used_again_waits_for_its_earlier_use() {
     pay(a, "again", 3).await;
     daemon.until_waits_for("again", "gid-in-use", Some("shard-b")).await;
     commit(b, "again").await;
-    daemon.until_over("again").await;
+    daemon.until_finished("again").await;
     until_rows(&daemon, 3).await;
 }
 
@@ -162,9 +162,9 @@ async fn under_atomic_a_later_write_of_a_key_waits_for_the_earlier_one() {
     daemon.until_waits_for("earlier", "discovery", Some("shard-b")).await;
     let found = daemon.until_waits_for(&later, "earlier-write", None).await;
     assert!(found["waits_for"]["text"].as_str().unwrap().contains("earlier"), "{found}");
-    daemon.until_over(&other).await;
+    daemon.until_finished(&other).await;
     b.signal_walsender("shard_b", "CONT").await;
-    daemon.until_over(&later).await;
+    daemon.until_finished(&later).await;
     daemon
         .until("the later write wins", || {
             let rows = daemon.scan("public.t", "safe", "csv").ok()?;
@@ -186,7 +186,7 @@ async fn a_stream_that_stopped_is_named() {
     assert!(text.contains("publication") && text.contains("untorn"), "{text}");
 }
 
-/// Whoever wants another publication drops the old one first, or drops it by mistake.
+/// Users drop a publication in order to replace it, or by mistake.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_publication_that_is_dropped_takes_no_rows_from_readers() {
     let servers = servers(2).await;
@@ -196,11 +196,11 @@ async fn a_publication_that_is_dropped_takes_no_rows_from_readers() {
     b.execute("INSERT INTO t VALUES (70, 'kept')").await;
     daemon.until("the row", || rows().contains("70,kept").then_some(())).await;
     b.execute("DROP PUBLICATION untorn").await;
-    // More than two looks at the publication.
+    // Long enough for the publication to be polled more than twice.
     tokio::time::sleep(Duration::from_secs(6)).await;
     assert!(rows().contains("70,kept"), "{}", rows());
 
-    // What is written meanwhile can never be decoded, so that a new publication alone does not help, and the text says so.
+    // Writes without a publication can never be decoded, so a new publication alone does not help. The message must say so.
     b.execute("INSERT INTO t VALUES (71, 'unpublished')").await;
     let stopped = |status: &Value| {
         status["streams"][1]["cause"].as_str().is_some_and(|cause| cause.contains("untorn recopy --server shard-b"))
@@ -208,8 +208,8 @@ async fn a_publication_that_is_dropped_takes_no_rows_from_readers() {
     daemon.until_status("shard-b says the way on", stopped).await;
     assert!(rows().contains("70,kept"), "{}", rows());
     b.execute("CREATE PUBLICATION untorn FOR ALL TABLES").await;
-    let asked = daemon.ask(&["recopy", "--tablet", "shard-b"]);
-    assert!(asked.status.success(), "{asked:?}");
+    let output = daemon.admin_command(&["recopy", "--tablet", "shard-b"]);
+    assert!(output.status.success(), "{output:?}");
     daemon.until("all rows", || (rows().contains("70,kept") && rows().contains("71,unpublished")).then_some(())).await;
 }
 
@@ -234,8 +234,8 @@ async fn tablets_and_pullers_that_hang_are_named() {
     commit(a, "held").await;
     daemon.until_waits_for("held", "back-pressure", Some("r0")).await;
     tablet.signal("CONT");
-    daemon.until_over("held").await;
-    daemon.until_over("decided").await;
+    daemon.until_finished("held").await;
+    daemon.until_finished("decided").await;
     until_rows(&daemon, 3).await;
 }
 
@@ -256,34 +256,34 @@ async fn a_stream_whose_process_died_is_named() {
     leader.until_status("nobody pulls shard-b", |status| status["streams"][1]["cause"] == "nobody pulls it yet").await;
     puller.start();
     leader.until_ready().await;
-    leader.until_over(&early).await;
+    leader.until_finished(&early).await;
 
     puller.kill();
     servers[1].execute("INSERT INTO t VALUES (2, 'unheard')").await;
     pay(a, "held", 3).await;
     leader.until_waits_for("held", "not-polled", Some("shard-b")).await;
-    // A leader that was restarted knows of pullers what they tell it again.
+    // A restarted leader knows only what the pullers report to it again.
     leader.kill();
     puller.start();
     leader.start();
-    leader.until_over("held").await;
+    leader.until_finished("held").await;
     leader.kill();
     leader.start();
     leader.until_status("shard-b runs", |status| status["streams"][1]["state"] == "running").await;
     until_rows(&leader, 3).await;
 }
 
-/// A frozen file system: what is appended there waits.
-struct TabletSnapshot(LoopDisk);
+/// A frozen file system: writes to it block until this value is dropped.
+struct FrozenDisk(LoopDisk);
 
-impl TabletSnapshot {
+impl FrozenDisk {
     fn freeze(disk: LoopDisk) -> Self {
         assert!(Command::new("fsfreeze").arg("--freeze").arg(&disk.mounted).status().unwrap().success());
         Self(disk)
     }
 }
 
-impl Drop for TabletSnapshot {
+impl Drop for FrozenDisk {
     fn drop(&mut self) {
         assert!(Command::new("fsfreeze").arg("--unfreeze").arg(&self.0.mounted).status().unwrap().success());
     }
@@ -295,16 +295,16 @@ async fn a_log_whose_disk_hangs_is_named() {
     let disk = LoopDisk::new(64 << 20);
     let log = format!("[log]\npath = {:?}\n", disk.mounted.join("log"));
     let daemon = running(&servers, &log).await;
-    // The table's first row takes its shape to the log, without which nothing more is received.
+    // The table's first row puts its schema into the transaction log. Until that is durable, nothing more is received.
     write("shard-a", &servers[0], 1).await;
     until_rows(&daemon, 1).await;
-    let frozen = TabletSnapshot::freeze(disk);
+    let frozen = FrozenDisk::freeze(disk);
     let written = write("shard-a", &servers[0], 2).await;
     daemon.until_waits_for(&written, "log", None).await;
-    let shown = daemon.scan("public.t", "latest", "csv").unwrap();
-    assert_eq!(shown.lines().count(), 1, "it is not committed before it is durable: {shown}");
+    let visible = daemon.scan("public.t", "latest", "csv").unwrap();
+    assert_eq!(visible.lines().count(), 1, "it is not committed before it is durable: {visible}");
     drop(frozen);
-    daemon.until_over(&written).await;
+    daemon.until_finished(&written).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

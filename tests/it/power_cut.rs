@@ -1,13 +1,8 @@
-//! The power goes off while a log is appended to: nothing that was acknowledged is missing afterwards.
+//! Cuts the power while a transaction log is appended to. Nothing that was acknowledged may be missing afterwards.
 //!
-//! A process appends to a log on a small ext4 of its own and reports each acknowledgement over a pipe. Then the file
-//! system is shut down as a power cut leaves it (`EXT4_IOC_SHUTDOWN` without a flush of its journal), the process is
-//! killed, the file system is mounted again, and what is found is compared with what was acknowledged. What a disk
-//! with a lying cache would lose on top of that is not shown here.
+//! A process appends to a log on a small dedicated ext4 file system and reports each acknowledgment over a pipe. Then the file system is shut down as in a power cut (`EXT4_IOC_SHUTDOWN` without flushing its journal), the process exits, the file system is mounted again, and the log is compared with what was acknowledged. This does not cover what a disk would lose in addition if its cache ignored flushes.
 //!
-//! What counts is what was acknowledged before the file system was told to shut down. Unlike a power cut, a shutdown
-//! leaves the processes running, and an `fdatasync` that it overtakes may still return success: acknowledgements that
-//! come later are counted, and prove nothing.
+//! Only acknowledgments from before the shutdown request must hold. Unlike a power cut, a shutdown leaves processes running, and an `fdatasync` that races with it may still return success. Later acknowledgments are counted, but prove nothing.
 //!
 //! `UNTORN_POWER_CUTS` sets the number of cuts.
 
@@ -21,9 +16,9 @@ use untorn::record::{Epoch, LogPosition};
 use untorn::txn_log::Snapshot;
 
 const CUTS: u64 = 6;
-/// Set for the process that appends: the engine's name and its folder.
+/// Environment variables for the child process that appends: the engine's name and its directory.
 const ENGINE: &str = "UNTORN_POWER_CUT_ENGINE";
-const FOLDER: &str = "UNTORN_POWER_CUT_FOLDER";
+const DIRECTORY: &str = "UNTORN_POWER_CUT_FOLDER";
 
 #[tokio::test]
 async fn sled_keeps_what_it_acknowledged() {
@@ -46,44 +41,44 @@ fn cuts() -> u64 {
     std::env::var("UNTORN_POWER_CUTS").map_or(CUTS, |cuts| cuts.parse().unwrap())
 }
 
-/// How the process that appends is asked for, as one of this program's tests.
+/// The test name by which this program is started as the appending process.
 pub(crate) const APPENDER: &str = "power_cut::appender";
 
 /// Appends until the power goes off.
 pub(crate) async fn append() {
-    let mut log = log(&std::env::var(ENGINE).unwrap(), Path::new(&std::env::var(FOLDER).unwrap()));
+    let mut log = log(&std::env::var(ENGINE).unwrap(), Path::new(&std::env::var(DIRECTORY).unwrap()));
     let opened = log.open("appender").await.unwrap();
-    let say = |what: &str, number: u64| {
+    let report = |what: &str, number: u64| {
         let mut out = std::io::stdout().lock();
         writeln!(out, "\n{what} {number}").and_then(|()| out.flush()).unwrap();
     };
-    say("entry", opened.last.0);
-    say("epoch", opened.epoch.0);
+    report("entry", opened.last.0);
+    report("epoch", opened.epoch.0);
     let mut position = opened.last;
-    let mut snapshot = log.read_snapshot().await.unwrap().map_or(0, |held| held.position.0);
+    let mut snapshot = log.read_snapshot().await.unwrap().map_or(0, |stored| stored.position.0);
     loop {
         position = log.append(position.next(), opened.epoch, entry(position.next())).await.unwrap();
-        say("entry", position.0);
+        report("entry", position.0);
         if position.0 % 40 == 0 {
             let state = entry(position).repeat(10).into();
             log.write_snapshot(opened.epoch, Snapshot { position, state }).await.unwrap();
             snapshot = position.0;
-            say("snapshot", snapshot);
+            report("snapshot", snapshot);
         }
         if position.0 % 80 == 60 {
             log.trim(opened.epoch, LogPosition(snapshot.saturating_sub(10))).await.unwrap();
-            say("trim", snapshot.saturating_sub(10));
+            report("trim", snapshot.saturating_sub(10));
         }
     }
 }
 
-/// The bytes that stand at a position: of many lengths, so that some entries span several of an engine's pages.
+/// Returns the entry for `position`. Lengths vary, so that some entries span several of an engine's pages.
 fn entry(position: LogPosition) -> Bytes {
     let length = position.0 * 7_919 % 20_000;
     (0..length).map(|i| (i + position.0) as u8).collect()
 }
 
-/// What the appender said before the power went off.
+/// What the appender reported before the power was cut.
 #[derive(Clone, Default, Debug)]
 struct Acknowledged {
     epoch: u64,
@@ -92,7 +87,7 @@ struct Acknowledged {
     trim: u64,
 }
 
-/// Cuts the power so often; the seed says when.
+/// Cuts the power `cuts` times. The seed determines when.
 pub(crate) async fn cut_power(name: &str, seed: u64, cuts: u64) {
     let disk = LoopDisk::new(256 << 20);
     let mut overtaken = 0;
@@ -106,59 +101,58 @@ pub(crate) async fn cut_power(name: &str, seed: u64, cuts: u64) {
     println!("{name}: {cuts} cuts, nothing lost; {overtaken} acknowledgements were overtaken by the shutdown");
 }
 
-/// Lets the appender run, and cuts the power after a number of acknowledgements that differs from cut to cut. Answers
-/// what was acknowledged before, and what in the end.
+/// Runs the appender, and cuts the power after a number of acknowledgments that varies with `cut`. Returns what was acknowledged before the cut began, and what was acknowledged in total.
 fn append_until_cut(name: &str, disk: &LoopDisk, cut: u64) -> (Acknowledged, Acknowledged) {
     let mut power = disk.power_switch(Cut::NothingFlushed);
     let mut appender = Command::new(std::env::current_exe().unwrap())
         .args([APPENDER, "--exact", "--ignored", "--nocapture"])
         .env(ENGINE, name)
-        .env(FOLDER, &disk.mounted)
+        .env(DIRECTORY, &disk.mounted)
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    let (mut said, mut before, mut heard) = (Acknowledged::default(), None, 0);
+    let (mut acknowledged, mut before, mut report_count) = (Acknowledged::default(), None, 0);
     for line in BufReader::new(appender.stdout.take().unwrap()).lines() {
         let line = line.unwrap();
         let Some((what, number)) = line.split_once(' ') else { continue };
         let Ok(number) = number.parse() else { continue };
         match what {
-            "epoch" => said.epoch = number,
-            "entry" => said.entry = number,
-            "snapshot" => said.snapshot = number,
-            "trim" => said.trim = number,
+            "epoch" => acknowledged.epoch = number,
+            "entry" => acknowledged.entry = number,
+            "snapshot" => acknowledged.snapshot = number,
+            "trim" => acknowledged.trim = number,
             _ => continue,
         }
-        heard += 1;
-        if heard > cut * 37 % 150 && before.is_none() {
-            before = Some(said.clone());
+        report_count += 1;
+        if report_count > cut * 37 % 150 && before.is_none() {
+            before = Some(acknowledged.clone());
             power.begin();
         }
     }
     power.cut();
-    // It has met an I/O error, which is final for a log; SQLite takes what it reads from a dead disk for damage.
-    let ended = appender.wait_with_output().unwrap();
-    let why = String::from_utf8_lossy(&ended.stderr);
-    let is_final = why.contains("Poisoned") || why.contains("Damaged");
-    assert!(!ended.status.success() && is_final, "it ended otherwise: {why}");
-    (before.unwrap_or_else(|| panic!("the appender ended by itself: {why}")), said)
+    // The appender has hit an I/O error, which is fatal for a log. SQLite treats what it reads from a dead disk as corruption.
+    let output = appender.wait_with_output().unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let is_final = stderr.contains("Poisoned") || stderr.contains("Damaged");
+    assert!(!output.status.success() && is_final, "it ended otherwise: {stderr}");
+    (before.unwrap_or_else(|| panic!("the appender ended by itself: {stderr}")), acknowledged)
 }
 
-async fn check(name: &str, folder: &Path, before: &Acknowledged, after: &Acknowledged) -> u64 {
-    let mut log = log(name, folder);
+async fn check(name: &str, dir: &Path, before: &Acknowledged, after: &Acknowledged) -> u64 {
+    let mut log = log(name, dir);
     let opened = log.open("check").await.unwrap();
     assert!(opened.epoch > Epoch(before.epoch), "the epoch went back: {opened:?}, {before:?}");
     let last = opened.last.0;
     assert!(last >= before.entry, "entries up to {last}, {before:?}, {after:?}");
     assert!(last <= after.entry.max(before.entry) + 1, "entries that were not asked for: {last}, {after:?}");
-    let held = log.read_snapshot().await.unwrap();
-    let at = held.as_ref().map_or(0, |held| held.position.0);
+    let stored = log.read_snapshot().await.unwrap();
+    let at = stored.as_ref().map_or(0, |held| held.position.0);
     assert!(at >= before.snapshot, "the snapshot is of {at}, {before:?}");
-    if let Some(held) = held {
-        assert!(held.state == entry(held.position).repeat(10), "the snapshot is another");
+    if let Some(stored) = stored {
+        assert!(stored.state == entry(stored.position).repeat(10), "the snapshot is another");
     }
-    // The next trim may have happened already; it leaves what is above its snapshot less ten.
+    // The next trim may already have happened. It retains the entries after the snapshot's position minus ten.
     let mut from = at.saturating_sub(10) + 1;
     while from <= last {
         for record in log.read(LogPosition(from), 1 << 20).await.unwrap() {

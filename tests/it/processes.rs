@@ -1,7 +1,6 @@
-//! The product as several processes: a leader served over gRPC, pullers, and tablet servers on both sides, each killed
-//! at any moment. Whatever happens, readers see whole transactions, and in the end everything is there once.
+//! untorn as several processes: a leader served over gRPC, pullers, and tablet servers on both sides, each killed at a random time. Readers must always see transactions atomically, and in the end everything must be present exactly once.
 
-use crate::support::constellation::Constellation;
+use crate::support::constellation::Deployment;
 use crate::support::process::Process;
 use crate::support::upstream::{ACCOUNTS, History, TABLE, TOTAL, Transaction, home};
 use rand::Rng;
@@ -18,12 +17,12 @@ use untorn::admin::status::{Status, StreamCondition, StreamStatus};
 use untorn::limits::GRPC_KEEPALIVE_MS;
 use untorn::record::HybridTime;
 
-/// For each account its balance, and when that was committed.
-type Seen = BTreeMap<usize, (i64, HybridTime)>;
+/// Each account's balance and its commit time.
+type Balances = BTreeMap<usize, (i64, HybridTime)>;
 
-async fn scan(url: &str, at: ScanAt) -> Result<Seen, ClientError> {
+async fn scan(url: &str, at: ScanAt) -> Result<Balances, ClientError> {
     let mut rows = AdminClient::connect(url).await?.scan(TABLE, at).await?;
-    let mut seen = Seen::new();
+    let mut seen = Balances::new();
     while let Some(page) = rows.next().await? {
         for row in page {
             let number =
@@ -34,8 +33,8 @@ async fn scan(url: &str, at: ScanAt) -> Result<Seen, ClientError> {
     Ok(seen)
 }
 
-/// `safe` shows the source as it was after some transaction, and never an earlier one than before.
-fn check_safe(seen: &Seen, before: &mut HybridTime, history: &History) {
+/// Checks that `safe` returns the source's state after some transaction, and never an earlier state than before.
+fn check_safe(seen: &Balances, before: &mut HybridTime, history: &History) {
     let newest = seen.values().map(|(_, time)| *time).max().unwrap_or(HybridTime::MIN);
     assert!(newest >= *before, "safe goes back from {before} to {newest}");
     *before = newest;
@@ -44,29 +43,28 @@ fn check_safe(seen: &Seen, before: &mut HybridTime, history: &History) {
     assert!(seen.is_empty() || (seen.len() == ACCOUNTS && balances.values().sum::<i64>() == TOTAL));
 }
 
-/// `latest` promises no order, but whole transactions: where one write of a transaction is seen, no account that it
-/// wrote shows anything older. And what was seen once is never unseen.
-fn check_latest(seen: &Seen, before: &mut Seen, history: &History) {
+/// Checks that `latest` is atomic, although it promises no order: if one write of a transaction is visible, no account that it wrote has an older version. A later read must never return an older version either.
+fn check_latest(seen: &Balances, before: &mut Balances, history: &History) {
     for (account, (_, time)) in seen {
         let Some(written) = history.written_at(*time) else { panic!("nothing was committed at {time}") };
         for other in written {
-            let shown = seen.get(&other).map_or(HybridTime::MIN, |(_, time)| *time);
-            assert!(shown >= *time, "torn: account {account} shows {time}, account {other} {shown}");
+            let visible_time = seen.get(&other).map_or(HybridTime::MIN, |(_, time)| *time);
+            assert!(visible_time >= *time, "torn: account {account} shows {time}, account {other} {visible_time}");
         }
     }
     for (account, (_, time)) in &*before {
-        let shown = seen.get(account).map_or(HybridTime::MIN, |(_, time)| *time);
-        assert!(shown >= *time, "latest goes back: account {account} showed {time}, now {shown}");
+        let visible_time = seen.get(account).map_or(HybridTime::MIN, |(_, time)| *time);
+        assert!(visible_time >= *time, "latest goes back: account {account} showed {time}, now {visible_time}");
     }
     before.clone_from(seen);
 }
 
-/// Reads again and again. The count says how many reads were answered.
+/// Spawns a task that reads and checks continuously. Also returns a counter of successful reads.
 fn audit(url: String, history: Arc<History>) -> (JoinHandle<()>, Arc<AtomicU64>) {
     let reads = Arc::new(AtomicU64::new(0));
     let counted = Arc::clone(&reads);
     let auditor = tokio::spawn(async move {
-        let (mut safe, mut latest) = (HybridTime::MIN, Seen::new());
+        let (mut safe, mut latest) = (HybridTime::MIN, Balances::new());
         loop {
             if let Ok(seen) = scan(&url, ScanAt::Safe).await {
                 check_safe(&seen, &mut safe, &history);
@@ -82,20 +80,20 @@ fn audit(url: String, history: Arc<History>) -> (JoinHandle<()>, Arc<AtomicU64>)
     (auditor, reads)
 }
 
-/// Nothing is lost, nothing is there twice, and the last state is the source's.
-async fn assert_equal(world: &Constellation) {
+/// Asserts that nothing is lost or duplicated, and that the final state equals the source's.
+async fn assert_equal(world: &Deployment) {
     let versions = world.upstream.history.versions();
     assert!(world.upstream.stored().await == versions, "the source's tablets do not hold what was committed");
     let replicated = world.replicated().await;
     let lost: Vec<_> = versions.iter().filter(|(at, balance)| replicated.get(at) != Some(balance)).collect();
-    let made_up: Vec<_> = replicated.iter().filter(|(at, balance)| versions.get(at) != Some(balance)).collect();
-    assert!(lost.is_empty() && made_up.is_empty(), "lost: {lost:?}\nmade up: {made_up:?}");
-    assert_shows_all(world, &world.at.admin_url()).await;
+    let spurious: Vec<_> = replicated.iter().filter(|(at, balance)| versions.get(at) != Some(balance)).collect();
+    assert!(lost.is_empty() && spurious.is_empty(), "lost: {lost:?}\nmade up: {spurious:?}");
+    assert_all_visible(world, &world.at.admin_url()).await;
 }
 
-/// Row for row with the times of commit, `safe` and `latest` are the source's last state.
-async fn assert_shows_all(world: &Constellation, url: &str) {
-    let mut newest = Seen::new();
+/// Asserts that `safe` and `latest` equal the source's final state, row by row and including commit times.
+async fn assert_all_visible(world: &Deployment, url: &str) {
+    let mut newest = Balances::new();
     for ((account, time), balance) in world.upstream.history.versions() {
         newest.insert(account, (balance, time));
     }
@@ -103,12 +101,12 @@ async fn assert_shows_all(world: &Constellation, url: &str) {
     assert_eq!(scan(url, ScanAt::Latest).await.unwrap(), newest);
 }
 
-/// Waits until the transaction of this number waits for this, and answers for which tablet.
+/// Waits until transaction `number` is waiting because of `cause`, and returns the tablet that it waits for.
 async fn until_waits_for(url: &str, number: u64, cause: Cause) -> Option<String> {
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
         let mut client = AdminClient::connect(url).await.unwrap();
-        // The source names its transactions by their number, in eight bytes.
+        // The source names each transaction by its number, as eight bytes.
         let found = client.explain(&format!("{number:016x}")).await;
         if let Ok(found) = &found
             && let Some(waits_for) =
@@ -121,33 +119,33 @@ async fn until_waits_for(url: &str, number: u64, cause: Cause) -> Option<String>
     }
 }
 
-fn lasts(most: u64) -> Duration {
-    Duration::from_millis(rand::rng().random_range(0..most))
+fn random_duration(max_ms: u64) -> Duration {
+    Duration::from_millis(rand::rng().random_range(0..max_ms))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_process_may_be_killed_and_nothing_is_torn_lost_or_repeated() {
-    let mut world = Constellation::start();
+    let mut world = Deployment::start();
     world.chain();
     let (first, second) = (world.at.admin_url(), world.at.chained_url());
     world.caught_up(&first).await;
     let auditors = [&first, &second].map(|url| audit(url.clone(), Arc::clone(&world.upstream.history)));
-    let check = |world: &Constellation| {
-        assert!(auditors.iter().all(|(task, _)| !task.is_finished()), "an auditor found something\n{}", world.told());
+    let check = |world: &Deployment| {
+        assert!(auditors.iter().all(|(task, _)| !task.is_finished()), "an auditor found something\n{}", world.log_tails());
     };
     for killed in 0..world.processes.len() {
         world.processes[killed].kill();
-        sleep(lasts(800)).await;
+        sleep(random_duration(800)).await;
         world.processes[killed].start();
-        sleep(lasts(1_500)).await;
+        sleep(random_duration(1_500)).await;
         check(&world);
     }
     // Two at once: the leader and a replica tablet, a puller and its source, …
     for pair in [[0, 8], [1, 4], [0, 2], [6, 9], [0, 1], [7, 10]] {
         pair.iter().for_each(|killed| world.processes[*killed].kill());
-        sleep(lasts(400)).await;
+        sleep(random_duration(400)).await;
         pair.iter().for_each(|killed| world.processes[*killed].start());
-        sleep(lasts(1_500)).await;
+        sleep(random_duration(1_500)).await;
         check(&world);
     }
     world.upstream.pause(true);
@@ -161,42 +159,42 @@ async fn every_process_may_be_killed_and_nothing_is_torn_lost_or_repeated() {
         assert!(reads.load(Ordering::Relaxed) > 0, "nothing could be read");
     }
     assert_equal(&world).await;
-    assert_shows_all(&world, &second).await;
+    assert_all_visible(&world, &second).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_silent_source_does_not_hide_who_pulls_it_and_lets_everything_be_forgotten() {
-    let mut world = Constellation::start();
+    let mut world = Deployment::start();
     let url = world.at.admin_url();
     world.all_run(&url).await;
     world.upstream.pause(true);
     world.caught_up(&url).await;
 
-    // What every stream has acknowledged is forgotten, although nothing follows it.
+    // A transaction that every stream has acknowledged is garbage-collected, even if no record follows it.
     let last = world.upstream.history.committed().len();
     let deadline = Instant::now() + Duration::from_secs(60);
     for number in last.saturating_sub(20)..=last {
         let mut client = AdminClient::connect(&url).await.unwrap();
         while let Ok(known) = client.explain(&format!("x{number}")).await {
-            assert!(Instant::now() < deadline, "still known: {known:?}\n{}", world.told());
+            assert!(Instant::now() < deadline, "still known: {known:?}\n{}", world.log_tails());
             sleep(Duration::from_millis(100)).await;
         }
     }
 
-    // A leader that starts again hears of pullers that have nothing to report.
+    // A restarted leader learns of pullers even if they have nothing to report.
     world.processes[0].kill();
     world.processes[0].start();
     world.all_run(&url).await;
 
-    // Nobody pulls what a dead process pulled.
+    // The streams of a dead process are no longer pulled.
     world.processes[2].kill();
-    let unheard = |status: &Status| {
+    let is_waiting = |status: &Status| {
         status.streams.iter().map(|stream| stream.state == StreamCondition::Waiting).eq([false, false, true, true])
     };
-    world.status(&url, "a dead puller is told of", unheard).await;
+    world.status(&url, "a dead puller is told of", is_waiting).await;
     world.upstream.pause(false);
-    let held = |status: &Status| matches!(status.held_by.as_deref(), Some("shard-2" | "shard-3"));
-    world.status(&url, "the streams that nobody pulls hold safe time", held).await;
+    let is_blocked = |status: &Status| matches!(status.held_by.as_deref(), Some("shard-2" | "shard-3"));
+    world.status(&url, "the streams that nobody pulls hold safe time", is_blocked).await;
     let committed = world.upstream.history.committed();
     let half_pulled = |one: &&Transaction| {
         let pulled = |account: &usize| home(*account) < 2;
@@ -214,9 +212,9 @@ async fn a_silent_source_does_not_hide_who_pulls_it_and_lets_everything_be_forgo
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_slept_through_a_takeover_changes_nothing_and_ends() {
-    let mut world = Constellation::start();
+    let mut world = Deployment::start();
     world.all_run(&world.at.admin_url()).await;
-    // Whoever is stopped in the middle of a write keeps SQLite's lock: stop it between two.
+    // A process that is suspended during a write would retain SQLite's lock, so suspend it between writes.
     world.upstream.pause(true);
     world.caught_up(&world.at.admin_url()).await;
     sleep(Duration::from_secs(3)).await;
@@ -236,29 +234,29 @@ async fn a_leader_that_slept_through_a_takeover_changes_nothing_and_ends() {
     world.upstream.pause(false);
     world.all_run(&url).await;
     let (auditor, _) = audit(url.clone(), Arc::clone(&world.upstream.history));
-    // Longer than what the sleeper itself waits for others.
+    // Longer than the suspended leader's own keepalive timeouts.
     sleep(Duration::from_millis(GRPC_KEEPALIVE_MS * 2 + 2_000)).await;
 
     world.processes[0].signal("CONT");
-    let ended = world.processes[0].ended().await;
-    let told = world.processes[0].told();
-    assert_eq!(ended.code(), Some(1), "{told}");
-    assert!(told.lines().last().unwrap().starts_with("another process has taken over: "), "{told}");
+    let exit_status = world.processes[0].ended().await;
+    let log = world.processes[0].log_tail();
+    assert_eq!(exit_status.code(), Some(1), "{log}");
+    assert!(log.lines().last().unwrap().starts_with("another process has taken over: "), "{log}");
 
     world.upstream.pause(true);
     world.caught_up(&url).await;
-    assert!(!auditor.is_finished(), "the auditor found something\n{}", world.told());
+    assert!(!auditor.is_finished(), "the auditor found something\n{}", world.log_tails());
     assert_equal(&world).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_process_that_hangs_is_named_and_what_does_not_need_it_goes_on() {
-    let world = Constellation::start();
+    let world = Deployment::start();
     let url = world.at.admin_url();
     world.all_run(&url).await;
     let (auditor, _) = audit(url.clone(), Arc::clone(&world.upstream.history));
 
-    // A replica tablet: the streams that write to it name it.
+    // A replica tablet hangs: the streams that write to it report it as the cause.
     world.processes[8].signal("STOP");
     let named = |status: &Status| {
         let waits =
@@ -270,7 +268,7 @@ async fn a_process_that_hangs_is_named_and_what_does_not_need_it_goes_on() {
     let end = world.upstream.history.end();
     world.status(&url, "it goes on", |status| status.safe_time.is_some_and(|safe| safe >= end)).await;
 
-    // A source tablet: it holds safe time, and the other streams come on.
+    // A source tablet hangs: it holds back safe time, and the other streams advance.
     world.processes[5].signal("STOP");
     let named = |status: &Status| {
         let cause = status.streams[2].cause.as_ref().is_some_and(|cause| cause.to_string().contains("shard-2"));
@@ -287,7 +285,7 @@ async fn a_process_that_hangs_is_named_and_what_does_not_need_it_goes_on() {
         after && one.writes.keys().any(hung) && !one.writes.keys().all(hung)
     };
     let waits = committed.iter().rfind(half_arrived).expect("some transaction is written on the hung tablet too");
-    // On a busy machine it waits for others first, which are only on their way.
+    // On a busy machine the transaction first waits for other streams, whose records are merely in flight.
     let waits_for_the_hung = async {
         while until_waits_for(&url, waits.number, Cause::NotPolled).await.as_deref() != Some("shard-2") {
             sleep(Duration::from_millis(100)).await;
@@ -299,6 +297,6 @@ async fn a_process_that_hangs_is_named_and_what_does_not_need_it_goes_on() {
     world.upstream.pause(true);
     world.caught_up(&url).await;
     world.all_run(&url).await;
-    assert!(!auditor.is_finished(), "the auditor found something\n{}", world.told());
+    assert!(!auditor.is_finished(), "the auditor found something\n{}", world.log_tails());
     assert_equal(&world).await;
 }

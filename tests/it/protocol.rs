@@ -1,4 +1,4 @@
-//! The code in `src/proto/generated` is what the protocol files say.
+//! The code in `src/proto/generated` matches the `.proto` files.
 
 use std::path::PathBuf;
 
@@ -10,29 +10,29 @@ const PROTOCOLS: [&str; 5] = [
     "untorn/transaction/v1/transaction.proto",
 ];
 
-/// With `UNTORN_BLESS` set, it writes the code.
+/// With `UNTORN_BLESS` set, this test regenerates the code.
 #[test]
 fn the_generated_code_is_that_of_the_protocol_files() {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
     let descriptors = protox::compile(PROTOCOLS, [root.join("proto")]).unwrap();
-    let made = tempfile::tempdir().unwrap();
-    tonic_prost_build::configure().bytes(".").out_dir(made.path()).compile_fds(descriptors).unwrap();
+    let generated = tempfile::tempdir().unwrap();
+    tonic_prost_build::configure().bytes(".").out_dir(generated.path()).compile_fds(descriptors).unwrap();
     let committed = root.join("src/proto/generated");
-    let names = |folder: &PathBuf| {
-        let mut names: Vec<_> = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    let names = |dir: &PathBuf| {
+        let mut names: Vec<_> = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
         names.sort();
         names
     };
-    let (made, is_blessed) = (made.path().to_path_buf(), std::env::var_os("UNTORN_BLESS").is_some());
-    assert_eq!(names(&made).len(), PROTOCOLS.len());
-    for name in names(&made) {
-        let code = std::fs::read_to_string(made.join(&name)).unwrap();
+    let (generated, is_blessed) = (generated.path().to_path_buf(), std::env::var_os("UNTORN_BLESS").is_some());
+    assert_eq!(names(&generated).len(), PROTOCOLS.len());
+    for name in names(&generated) {
+        let code = std::fs::read_to_string(generated.join(&name)).unwrap();
         let path = committed.join(&name);
-        if std::fs::read_to_string(&path).is_ok_and(|held| held == code) {
+        if std::fs::read_to_string(&path).is_ok_and(|existing| existing == code) {
             continue;
         }
         assert!(is_blessed, "{} is old: write it with UNTORN_BLESS=1 cargo test --test it protocol", path.display());
         std::fs::write(&path, code).unwrap();
     }
-    assert_eq!(names(&committed), names(&made), "a file of no protocol is left");
+    assert_eq!(names(&committed), names(&generated), "a file of no protocol is left");
 }

@@ -1,7 +1,6 @@
-//! What a transaction leader wants of pullers, wherever they live: to stand still before what a replica tablet refuses, to
-//! pause when they run too far ahead, to ask their source about orphans, and to leave a stream to whoever took it.
+//! What a transaction leader requires of pullers, in whichever process they run: they stop when a replica tablet rejects a decision, pause when they run too far ahead, query their source about orphans, and yield a stream to the puller that took it over.
 
-use crate::runtime::{PATIENCE, World, assert_complete};
+use crate::runtime::{TIMEOUT, World, assert_complete};
 use crate::script::{ORPHAN, Script, name};
 use async_trait::async_trait;
 use std::sync::Arc;
@@ -12,7 +11,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::transport::server::TcpIncoming;
 use untorn::admin::Inspect;
-use untorn::admin::inspected::Inspected;
+use untorn::admin::inspected::InspectedApplier;
 use untorn::admin::status::{DaemonRole, Status, StreamCondition};
 use untorn::applier::leader::grpc::{GrpcLeader, transaction_service};
 use untorn::applier::leader::{StreamState, TransactionLeader};
@@ -22,25 +21,25 @@ use untorn::proto::transport;
 use untorn::record::{Epoch, ReplicaTabletId, Row, SourceTabletId};
 use untorn::tablet::{
     Announced, Applied, ApplyBatch, ChunkBatch, CopyBatch, DropChunks, FillRequest, ProvisionalBatch, ReadPage,
-    ReadRequest, Stored, StreamMark, TabletError, TabletLeader, TabletStats,
+    ReadRequest, Stored, StreamWatermark, TabletError, TabletLeader, TabletStats,
 };
 
-/// What a tablet does with decisions.
+/// How a tablet responds to decisions.
 #[derive(Clone, Copy, PartialEq)]
-enum Takes {
-    Them,
-    Nothing,
-    Offence,
+enum ApplyMode {
+    Accept,
+    Block,
+    Reject,
 }
 
-/// A tablet that takes writes, and decisions as it is told.
-struct Moody {
+/// A tablet that accepts all writes, and handles decisions according to `mode`.
+struct ControlledTablet {
     inner: Arc<dyn TabletLeader>,
-    takes: watch::Receiver<Takes>,
+    mode: watch::Receiver<ApplyMode>,
 }
 
 #[async_trait]
-impl TabletLeader for Moody {
+impl TabletLeader for ControlledTablet {
     async fn announce(&self, log_id: &str, tablet: ReplicaTabletId, owner: Epoch) -> Result<Announced, TabletError> {
         self.inner.announce(log_id, tablet, owner).await
     }
@@ -50,7 +49,7 @@ impl TabletLeader for Moody {
         stream: SourceTabletId,
         owner: Epoch,
         puller: Epoch,
-    ) -> Result<StreamMark, TabletError> {
+    ) -> Result<StreamWatermark, TabletError> {
         self.inner.announce_puller(stream, owner, puller).await
     }
 
@@ -75,9 +74,9 @@ impl TabletLeader for Moody {
     }
 
     async fn apply(&self, batch: ApplyBatch) -> Result<Applied, TabletError> {
-        let mut takes = self.takes.clone();
-        let takes = *takes.wait_for(|takes| *takes != Takes::Nothing).await.unwrap();
-        if takes == Takes::Offence && !batch.work.is_empty() {
+        let mut mode = self.mode.clone();
+        let mode = *mode.wait_for(|takes| *takes != ApplyMode::Block).await.unwrap();
+        if mode == ApplyMode::Reject && !batch.work.is_empty() {
             return Err(TabletError::Refused("column \"note\" does not exist".into()));
         }
         self.inner.apply(batch).await
@@ -96,10 +95,10 @@ impl TabletLeader for Moody {
     }
 }
 
-/// A leader that pulls nothing, served over gRPC.
+/// Starts a leader that pulls no stream and is served over gRPC.
 async fn leader(world: &World, tablets: Tablets, settings: Settings) -> (Applier, String) {
     let mut components = world.components(Box::new(world.log.clone()), tablets);
-    components.leadership = Leadership::Here { log: Box::new(world.log.clone()), settings };
+    components.leadership = Leadership::Local { log: Box::new(world.log.clone()), settings };
     components.pull = Some(Vec::new());
     let applier = Applier::start(components).await.unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -109,24 +108,24 @@ async fn leader(world: &World, tablets: Tablets, settings: Settings) -> (Applier
     (applier, url)
 }
 
-/// An applier that pulls every stream for it.
+/// Starts an applier that pulls every stream for the leader at `url`.
 async fn puller(world: &World, tablets: Tablets, url: &str, owner: &str) -> Applier {
     let elsewhere: Arc<dyn TransactionLeader> = Arc::new(GrpcLeader::new(url).unwrap());
-    let leadership = Leadership::Elsewhere(elsewhere);
+    let leadership = Leadership::Remote(elsewhere);
     let components = world.components(Box::new(world.log.clone()), tablets);
     Applier::start(Components { leadership, owner: owner.into(), ..components }).await.unwrap()
 }
 
 async fn status(applier: &Applier) -> Status {
-    Inspected::new(applier.inspector(), false).status().await
+    InspectedApplier::new(applier.inspector(), false).status().await
 }
 
-/// Waits until an applier's status is as wanted.
-async fn until(applier: &Applier, what: &str, wanted: impl Fn(&Status) -> bool) -> Status {
-    let waited = timeout(PATIENCE, async {
+/// Waits until the applier's status satisfies `condition`.
+async fn until(applier: &Applier, what: &str, condition: impl Fn(&Status) -> bool) -> Status {
+    let waited = timeout(TIMEOUT, async {
         loop {
             let status = status(applier).await;
-            if wanted(&status) {
+            if condition(&status) {
                 return status;
             }
             sleep(Duration::from_millis(20)).await;
@@ -138,17 +137,17 @@ async fn until(applier: &Applier, what: &str, wanted: impl Fn(&Status) -> bool) 
     }
 }
 
-fn moody(world: &World, takes: &watch::Receiver<Takes>) -> Tablets {
+fn controlled_tablets(world: &World, mode: &watch::Receiver<ApplyMode>) -> Tablets {
     let (mut engines, _threads) = world.engines();
-    engines[0] = Arc::new(Moody { inner: Arc::clone(&engines[0]), takes: takes.clone() });
+    engines[0] = Arc::new(ControlledTablet { inner: Arc::clone(&engines[0]), mode: mode.clone() });
     World::named(engines)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refused_decision_stops_its_streams_by_name_until_it_is_taken() {
+async fn a_refused_decision_stops_its_streams_with_an_error_until_it_is_accepted() {
     let world = World::new(2, 2, 200, 21);
-    let (mood, takes) = watch::channel(Takes::Offence);
-    let tablets = moody(&world, &takes);
+    let (mode_sender, mode) = watch::channel(ApplyMode::Reject);
+    let tablets = controlled_tablets(&world, &mode);
     let (leader, url) = leader(&world, tablets.clone(), Settings::default()).await;
     let _puller = puller(&world, tablets, &url, "the puller").await;
     world.finish();
@@ -161,13 +160,13 @@ async fn a_refused_decision_stops_its_streams_by_name_until_it_is_taken() {
         })
     };
     until(&leader, "stopped by name", refused).await;
-    // Which transactions the tablet has a part of depends on whose records came first.
+    // Which transactions involve the tablet depends on whose records arrived first.
     let explain_all = |machine: &Coordinator| {
         machine.state().transactions.iter().flat_map(|one| machine.explain(&one.id.to_string())).collect::<Vec<_>>()
     };
     let explained = leader.inspector().query(move |machine, _| explain_all(machine)).await.unwrap();
     assert!(explained.iter().any(|one| one.text.contains("replica-0 cannot continue")), "{explained:?}");
-    mood.send_replace(Takes::Them);
+    mode_sender.send_replace(ApplyMode::Accept);
     assert_complete(&leader, &world.script).await;
     until(&leader, "all run", |s| s.streams.iter().all(|stream| stream.state == StreamCondition::Running)).await;
 }
@@ -175,12 +174,12 @@ async fn a_refused_decision_stops_its_streams_by_name_until_it_is_taken() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_tablet_that_takes_no_decisions_pauses_pullers_elsewhere_and_memory_stays_bounded() {
     let world = World::new(2, 2, 2_000, 22);
-    let (mood, takes) = watch::channel(Takes::Nothing);
-    let tablets = moody(&world, &takes);
-    let settings = Settings { apply_window: 8, transactions_held: 50, ..Settings::default() };
+    let (mode_sender, mode) = watch::channel(ApplyMode::Block);
+    let tablets = controlled_tablets(&world, &mode);
+    let settings = Settings { apply_window: 8, max_transactions: 50, ..Settings::default() };
     let (leader, url) = leader(&world, tablets.clone(), settings).await;
     let _puller = puller(&world, tablets, &url, "the puller").await;
-    let held = async || leader.inspector().query(|machine, _| machine.state().transactions.len()).await.unwrap();
+    let in_memory = async || leader.inspector().query(|machine, _| machine.state().transactions.len()).await.unwrap();
     let paused = |status: &Status| {
         let cause = "its writes wait for replica-0";
         status
@@ -190,19 +189,19 @@ async fn a_tablet_that_takes_no_decisions_pauses_pullers_elsewhere_and_memory_st
             .count()
             == 2
     };
-    let going = async {
+    let advance_until_paused = async {
         while !paused(&status(&leader).await) {
-            world.sources.iter().for_each(|source| source.go_on(5));
+            world.sources.iter().for_each(|source| source.advance(5));
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(PATIENCE, going).await.expect("both streams pause for the tablet");
-    // However much more happens at the source.
+    timeout(TIMEOUT, advance_until_paused).await.expect("both streams pause for the tablet");
+    // The bound holds no matter how much more the source commits.
     world.finish();
     sleep(Duration::from_secs(2)).await;
-    let held = held().await;
-    assert!(held < 1_000, "{held} transactions are held, although the streams pause");
-    mood.send_replace(Takes::Them);
+    let in_memory = in_memory().await;
+    assert!(in_memory < 1_000, "{in_memory} transactions are held, although the streams pause");
+    mode_sender.send_replace(ApplyMode::Accept);
     assert_complete(&leader, &world.script).await;
 }
 
@@ -212,7 +211,7 @@ async fn two_who_pull_one_stream_do_not_take_it_from_each_other_for_ever() {
     let (tablets, _threads) = world.tablets();
     let (leader, url) = leader(&world, tablets.clone(), Settings::default()).await;
     let first = puller(&world, tablets.clone(), &url, "the first").await;
-    world.sources.iter().for_each(|source| source.go_on(100));
+    world.sources.iter().for_each(|source| source.advance(100));
     let running = |status: &Status| status.streams.iter().all(|stream| stream.state == StreamCondition::Running);
     until(&first, "running", running).await;
     let second = puller(&world, tablets, &url, "the second").await;
@@ -223,8 +222,8 @@ async fn two_who_pull_one_stream_do_not_take_it_from_each_other_for_ever() {
                 && stream.cause.as_ref().is_some_and(|found| cause(&found.to_string()))
         })
     };
-    let told = until(&first, "named who has its streams", yields).await;
-    assert_eq!((told.role, told.epoch), (DaemonRole::Standby, Epoch(1)));
+    let first_status = until(&first, "named who has its streams", yields).await;
+    assert_eq!((first_status.role, first_status.epoch), (DaemonRole::Standby, Epoch(1)));
     let pullers = async || {
         let pullers = |machine: &untorn::coordinator::Coordinator| {
             machine.state().streams.iter().map(|stream| stream.puller).collect::<Vec<_>>()
@@ -235,7 +234,7 @@ async fn two_who_pull_one_stream_do_not_take_it_from_each_other_for_ever() {
     sleep(Duration::from_secs(6)).await;
     assert_eq!(pullers().await, epochs, "nobody takes a stream whose puller lives");
     assert!((0..2).all(|stream| second.inspector().progress(&name(stream)).unwrap().state == StreamState::Running));
-    // Whoever waits takes over when the other is gone.
+    // The waiting puller takes over when the other one exits.
     drop(second);
     until(&first, "running again", running).await;
     world.finish();
@@ -257,18 +256,18 @@ async fn an_orphan_is_discarded_by_fact_though_its_puller_lives_elsewhere() {
         async || leader.inspector().query(|machine, _| machine.explain(&format!("t{ORPHAN}")).len()).await.unwrap();
     assert_eq!(known().await, 1, "nobody has said that it cannot commit");
     world.sources.iter().for_each(|source| source.nothing_runs.store(true, Ordering::SeqCst));
-    let gone = async {
+    let discarded = async {
         while known().await > 0 {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(PATIENCE, gone).await.expect("the orphan is discarded");
+    timeout(TIMEOUT, discarded).await.expect("the orphan is discarded");
     for tablet in engines {
         let emptied = async {
             while tablet.stats().await.unwrap().provisional_records > 0 {
                 sleep(Duration::from_millis(50)).await;
             }
         };
-        timeout(PATIENCE, emptied).await.expect("its writes are discarded");
+        timeout(TIMEOUT, emptied).await.expect("its writes are discarded");
     }
 }

@@ -1,18 +1,17 @@
-//! Tables and servers that are added, and tables that are copied again, while people read a PostgreSQL replica: at no moment
-//! do they see a part of a copy, or a transaction by half because of one.
+//! Tables and servers are added, and tables are copied again, while clients read a PostgreSQL replica. They never see a partial copy, nor a transaction that a copy has torn.
 
-use crate::postgres_copies::HeldCopies;
+use crate::postgres_copies::BlockedCopies;
 use crate::postgres_e2e::{ACCOUNTS, BALANCE, Tellers, bank};
 use crate::replica_postgres::{Auditor, empty_bank, into, until_equal};
 use crate::support::daemon::{Daemon, json_lines};
-use crate::support::pace::breathe;
+use crate::support::pace::throttle;
 use crate::support::postgres::{Postgres, execute};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
-/// Somebody who asks the same of the replica again and again, and is never to be told anything else than these.
+/// A task that repeats one query on the replica, and asserts that every result is allowed.
 struct Watcher {
     stop: Arc<AtomicBool>,
     task: tokio::task::JoinHandle<Vec<String>>,
@@ -25,20 +24,20 @@ impl Watcher {
         let task = tokio::spawn(async move {
             let mut seen: Vec<String> = Vec::new();
             while !stopping.load(Ordering::Relaxed) {
-                let asked = Instant::now();
-                let answer = execute(&client, &sql).await.remove(0);
-                assert!(allowed(&answer), "{sql}: {answer}, after {seen:?}");
-                if seen.last() != Some(&answer) {
-                    seen.push(answer);
+                let started_at = Instant::now();
+                let result = execute(&client, &sql).await.remove(0);
+                assert!(allowed(&result), "{sql}: {result}, after {seen:?}");
+                if seen.last() != Some(&result) {
+                    seen.push(result);
                 }
-                breathe(asked).await;
+                throttle(started_at).await;
             }
             seen
         });
         Self { stop, task }
     }
 
-    /// What it saw, one after the other.
+    /// Stops the task and returns the successive results that it saw.
     async fn stop(self) -> Vec<String> {
         self.stop.store(true, Ordering::Relaxed);
         self.task.await.expect("only what was to be seen")
@@ -46,7 +45,7 @@ impl Watcher {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn copies_take_their_place_at_one_moment_while_people_read() {
+async fn copies_become_visible_atomically_while_clients_read() {
     let servers = bank(3, 3_000).await;
     let (old, _) = servers.split_at(2);
     for server in &servers {
@@ -59,17 +58,17 @@ async fn copies_take_their_place_at_one_moment_while_people_read() {
     let auditor = Auditor::start(replica.url("postgres"), ACCOUNTS * 2);
     let tellers = Tellers::start(old, 2);
 
-    // A populated table that both servers have is added at one after the other.
+    // A populated table that both servers have is published on one server after the other.
     for (number, server) in old.iter().enumerate() {
-        let held = HeldCopies::at(std::slice::from_ref(server)).await;
+        let blocked = BlockedCopies::at(std::slice::from_ref(server)).await;
         server.execute("ALTER PUBLICATION untorn ADD TABLE filler").await;
-        held.kill_in_the_copy(&mut daemon).await;
+        blocked.kill_during_copy(&mut daemon).await;
         server.execute("UPDATE filler SET body = 'changed' WHERE id % 7 = 0").await;
         server.execute("DELETE FROM filler WHERE id % 11 = 0").await;
         until_equal(&daemon, &replica, &old[..=number], &["filler"]).await;
     }
 
-    // One that only the first has, and that the replica does not: it is made, and seen as a whole.
+    // A table that only the first server has, and the replica lacks: it is created and becomes visible atomically.
     old[0]
         .execute(
             "CREATE TABLE notes (id int PRIMARY KEY, body text, large text);
@@ -83,7 +82,7 @@ async fn copies_take_their_place_at_one_moment_while_people_read() {
         format!("UPDATE notes SET body = 'round {round} ' || id WHERE id > 100 AND id % 3 = {}", round % 3)
     };
     for round in 0..20 {
-        // Their large values are not sent: they are taken from the copied rows.
+        // The large values are not sent, so they are filled in from the copied rows.
         old[0].execute(&body(round)).await;
     }
     while replica.execute("SELECT to_regclass('public.notes') IS NULL").await == ["t"] {
@@ -91,57 +90,57 @@ async fn copies_take_their_place_at_one_moment_while_people_read() {
     }
     until_equal(&daemon, &replica, &old[..1], &["notes"]).await;
 
-    // Somebody damages it, and it is copied again.
+    // The table is damaged at the replica, and copied again.
     replica
         .execute(
             "UPDATE notes SET body = 'damaged' WHERE id = 5; DELETE FROM notes WHERE id = 7;
              INSERT INTO notes VALUES (-1, 'nobody wrote this', NULL)",
         )
         .await;
-    let verified = daemon.ask(&["verify", "--table", "public.notes", "--format", "json"]);
+    let verified = daemon.admin_command(&["verify", "--table", "public.notes", "--format", "json"]);
     let report = &json_lines(&verified)[0]["tables"][0];
     let found = report["differences"].as_array().unwrap().iter();
     let mut found: Vec<String> = found.map(|one| format!("{} {}", one["kind"], one["key"])).collect();
     found.sort_unstable();
     let all = [r#""changed" [["id","5"]]"#, r#""extra" [["id","-1"]]"#, r#""missing" [["id","7"]]"#];
     assert!(!verified.status.success() && found == all, "{verified:?}");
-    let whole = Watcher::start(&replica, "SELECT count(*) FROM notes", |count| count == "4000").await;
+    let count_watcher = Watcher::start(&replica, "SELECT count(*) FROM notes", |count| count == "4000").await;
     for round in 0..3 {
-        let held = if round == 1 { Some(HeldCopies::at(&old[..1]).await) } else { None };
-        let asked = daemon.ask(&["recopy", "--table", "public.notes"]);
-        assert!(asked.status.success(), "{asked:?}");
-        if let Some(held) = held {
-            held.kill_in_the_copy(&mut daemon).await;
+        let blocked = if round == 1 { Some(BlockedCopies::at(&old[..1]).await) } else { None };
+        let output = daemon.admin_command(&["recopy", "--table", "public.notes"]);
+        assert!(output.status.success(), "{output:?}");
+        if let Some(blocked) = blocked {
+            blocked.kill_during_copy(&mut daemon).await;
             daemon.until_ready().await;
         }
         for update in 0..10 {
             old[0].execute(&body(round * 10 + update)).await;
-            // Keys move, and come back.
+            // Keys change, and change back.
             old[0].execute("UPDATE notes SET id = id + 10000 WHERE id > 100 AND id % 100 = 3").await;
             old[0].execute("UPDATE notes SET id = id - 10000 WHERE id > 10000").await;
         }
         until_equal(&daemon, &replica, &old[..1], &["notes"]).await;
     }
-    assert_eq!(whole.stop().await, ["4000"]);
+    assert_eq!(count_watcher.stop().await, ["4000"]);
 
-    // Where several servers have the table, all of it is replaced at one moment, whoever is asked for: money goes on moving.
+    // A table that several servers have is replaced atomically on all of them, whichever one the recopy names. Transfers continue meanwhile.
     replica.execute("INSERT INTO filler VALUES (-1, 'nobody')").await;
-    for asked in [["--tablet", "shard-a"], ["--table", "public.accounts"]] {
-        let held = HeldCopies::at(old).await;
-        let asked = daemon.ask(&["recopy", asked[0], asked[1], "--format", "json"]);
+    for target in [["--tablet", "shard-a"], ["--table", "public.accounts"]] {
+        let blocked = BlockedCopies::at(old).await;
+        let output = daemon.admin_command(&["recopy", target[0], target[1], "--format", "json"]);
         let of_b = |line: &serde_json::Value| line["tablet"] == "shard-b" && line["table"] == "public.accounts";
-        assert!(json_lines(&asked).iter().any(of_b), "{asked:?}");
-        held.kill_in_the_copy(&mut daemon).await;
+        assert!(json_lines(&output).iter().any(of_b), "{output:?}");
+        blocked.kill_during_copy(&mut daemon).await;
         daemon.until_ready().await;
     }
     until_equal(&daemon, &replica, old, &["filler"]).await;
 
-    // A column whose rows no stream describes, and another table of the same name.
+    // Add a column whose values no stream reports for existing rows, and replace a table with another of the same name.
     old[0].execute("ALTER TABLE notes ADD COLUMN kind text NOT NULL DEFAULT 'plain'").await;
     replica.execute("ALTER TABLE notes ADD COLUMN kind text").await;
     until_equal(&daemon, &replica, &old[..1], &["notes"]).await;
     // The other server gets the table, too, while the first one's part is copied again.
-    assert!(daemon.ask(&["recopy", "--table", "public.notes"]).status.success());
+    assert!(daemon.admin_command(&["recopy", "--table", "public.notes"]).status.success());
     old[1]
         .execute(
             "CREATE TABLE notes (id int PRIMARY KEY, body text, large text, kind text);
@@ -174,16 +173,16 @@ async fn copies_take_their_place_at_one_moment_while_people_read() {
     until_equal(&daemon, &replica, old, &["accounts", "legs", "filler"]).await;
     assert!(auditor.stop().await > 0);
 
-    // A third server joins while money moves from and to it: all of it is seen at one moment.
+    // A third server joins while money is transferred from and to it. All of its rows become visible atomically.
     for server in &servers {
         server.execute("DELETE FROM legs").await;
     }
     until_equal(&daemon, &replica, old, &["legs"]).await;
-    let whole = format!("{},{}", 3 * ACCOUNTS, 3 * ACCOUNTS * BALANCE);
-    let (wanted, two) = (whole.clone(), format!("{},", 2 * ACCOUNTS));
+    let three = format!("{},{}", 3 * ACCOUNTS, 3 * ACCOUNTS * BALANCE);
+    let (expected, two) = (three.clone(), format!("{},", 2 * ACCOUNTS));
     let watcher =
         Watcher::start(&replica, "SELECT count(*) || ',' || coalesce(sum(balance), 0) FROM accounts", move |seen| {
-            seen == whole || seen.starts_with(&two)
+            seen == three || seen.starts_with(&two)
         })
         .await;
     let tellers = Tellers::start(&servers, 3);
@@ -203,8 +202,8 @@ async fn copies_take_their_place_at_one_moment_while_people_read() {
     sleep(Duration::from_secs(1)).await;
     assert!(tellers.stop().await > 0);
     until_equal(&daemon, &replica, &servers, &["accounts", "legs"]).await;
-    assert_eq!(watcher.stop().await.last(), Some(&wanted));
-    let verified = daemon.ask(&["verify"]);
+    assert_eq!(watcher.stop().await.last(), Some(&expected));
+    let verified = daemon.admin_command(&["verify"]);
     assert!(verified.status.success(), "{verified:?}");
     assert!(daemon.terminate().success(), "{}", daemon.log());
 }

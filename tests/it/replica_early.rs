@@ -1,17 +1,17 @@
-//! Large transactions on their way into a PostgreSQL replica: written there before they end, and seen by nobody.
+//! Large transactions are written to a PostgreSQL replica while still in progress, and stay invisible until they commit.
 
 use crate::replica_postgres::{into, until_equal};
-use crate::support::daemon::{Daemon, PATIENCE};
+use crate::support::daemon::{Daemon, WAIT_TIMEOUT};
 use crate::support::postgres::{Postgres, execute};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 const TABLES: &str = "CREATE TABLE big (id int PRIMARY KEY, body text); CREATE TABLE small (id int PRIMARY KEY, n int)";
-/// Sessions that hold rows nobody sees.
+/// Finds the sessions that have written such uncommitted rows.
 const EARLY: &str =
     "SELECT pid FROM pg_stat_activity WHERE application_name = 'untorn early' AND backend_xid IS NOT NULL";
 
-/// A source that sends large transactions before they end, its replica, and the daemon between them, past its first cut.
+/// Starts a source that streams large in-progress transactions, its replica, and a daemon that has passed its first cut.
 async fn pair() -> ([Postgres; 1], Postgres, Daemon) {
     let source = [Postgres::start_with(&["logical_decoding_work_mem=64kB"]).await];
     let replica = Postgres::start().await;
@@ -29,7 +29,7 @@ async fn pair() -> ([Postgres; 1], Postgres, Daemon) {
 }
 
 async fn until(daemon: &Daemon, server: &Postgres, query: &str, what: &str) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while server.execute(query).await.is_empty() {
         assert!(Instant::now() < deadline, "{what}\n{}", daemon.log());
         sleep(Duration::from_millis(50)).await;
@@ -40,7 +40,7 @@ fn rows(from: u32, to: u32) -> String {
     format!("INSERT INTO big SELECT i, repeat(md5(i::text), 32) FROM generate_series({from}, {to}) i")
 }
 
-/// Its rows take room at the replica, whoever sees them.
+/// Detects early writes by the table's size: the rows take up space even while invisible.
 const IS_WRITTEN: &str = "SELECT 1 WHERE pg_relation_size('big') > 10000000";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -48,7 +48,7 @@ async fn a_large_transaction_is_written_before_it_ends_and_seen_after() {
     let (source, replica, daemon) = pair().await;
     let large = source[0].connect().await;
     execute(&large, &format!("BEGIN; UPDATE small SET n = 1 WHERE id = 7; {}", rows(1, 20_000))).await;
-    // Others go on, before it and after.
+    // Other transactions are not blocked by the large one.
     source[0].execute("UPDATE small SET n = 2 WHERE id = 8; UPDATE small SET n = id WHERE id > 50").await;
     until(&daemon, &replica, IS_WRITTEN, "nothing is written before the transaction ends").await;
     until(&daemon, &replica, "SELECT 1 FROM small WHERE id = 99 AND n = 99", "the others wait for it").await;
@@ -86,7 +86,7 @@ async fn nobody_waits_for_it() {
     let large = source[0].connect().await;
     execute(&large, &format!("BEGIN; {}", rows(1, 20_000))).await;
     until(&daemon, &replica, IS_WRITTEN, "nothing is written before the transaction ends").await;
-    // Somebody at the replica needs the table for themselves.
+    // A session at the replica needs an exclusive lock on the table.
     replica.execute("ALTER TABLE big ADD COLUMN seen boolean").await;
     assert!(replica.execute(EARLY).await.is_empty(), "{}", daemon.log());
     execute(&large, &format!("{}; COMMIT", rows(20_001, 21_000))).await;
@@ -95,7 +95,7 @@ async fn nobody_waits_for_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_dies_in_the_middle_of_it_it_comes_whole() {
+async fn it_arrives_atomically_whichever_process_dies_in_the_middle() {
     let (source, mut replica, mut daemon) = pair().await;
     let large = source[0].connect().await;
     for round in 0..3 {
@@ -112,7 +112,7 @@ async fn whoever_dies_in_the_middle_of_it_it_comes_whole() {
         }
         execute(&large, &format!("{}; COMMIT", rows(from + 20_001, from + 21_000))).await;
         if round == 2 {
-            // While it is applied, as likely as not.
+            // Try to kill the daemon while the transaction is being applied.
             sleep(Duration::from_millis(150)).await;
             daemon.kill();
             daemon.start();
@@ -142,7 +142,7 @@ async fn a_server_that_came_with_it_is_known_to_write_to_the_table() {
     execute(&large, "COMMIT").await;
     until_equal(&daemon, &replica, &source, &["big"]).await;
     source[0].execute("TRUNCATE big").await;
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while !daemon.status().is_some_and(|status| status.to_string().contains("several source servers write")) {
         assert!(Instant::now() < deadline, "the TRUNCATE is not refused\n{}", daemon.log());
         sleep(Duration::from_millis(50)).await;

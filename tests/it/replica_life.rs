@@ -1,9 +1,8 @@
-//! A PostgreSQL replica through what its operators do to it: it is away for a while, is read-only for a while, and somebody
-//! starts a second daemon on it.
+//! A PostgreSQL replica in operation: it is temporarily unreachable, temporarily read-only, and a second daemon is started on it.
 
 use crate::postgres_e2e::{ACCOUNTS, Tellers, bank};
 use crate::replica_postgres::{Auditor, empty_bank, into, until_equal, until_stream};
-use crate::support::daemon::{Daemon, PATIENCE, json_lines};
+use crate::support::daemon::{Daemon, WAIT_TIMEOUT, json_lines};
 use crate::support::postgres::{Postgres, execute};
 use crate::support::tables::noise;
 use std::time::Duration;
@@ -13,26 +12,25 @@ use untorn::limits::{STORE_CACHE_BYTES, STORE_UNWRITTEN_BYTES_MAX};
 const MIB: u64 = 1 << 20;
 const BUDGET: &str = "memory_budget = \"64MiB\"
 ";
-/// What a daemon may take: that budget, what its store holds in memory, and 128 MiB.
-const MOST_MEMORY: u64 = (64 << 20) + STORE_CACHE_BYTES + STORE_UNWRITTEN_BYTES_MAX + (128 << 20);
+/// The most memory that a daemon may use: that budget, its store's cache and write buffers, and 128 MiB.
+const MEMORY_MAX: u64 = (64 << 20) + STORE_CACHE_BYTES + STORE_UNWRITTEN_BYTES_MAX + (128 << 20);
 
-/// Waits until the source may forget everything that it wrote so far.
-async fn until_forgotten(daemon: &Daemon, server: &Postgres) {
+/// Waits until the source's slots have been confirmed past everything that it has written so far.
+async fn until_confirmed(daemon: &Daemon, server: &Postgres) {
     let head = server.execute("SELECT pg_current_wal_insert_lsn()").await.remove(0);
-    let forgotten = format!("SELECT FROM pg_replication_slots WHERE confirmed_flush_lsn < '{head}'");
-    let deadline = Instant::now() + PATIENCE;
-    while !server.execute(&forgotten).await.is_empty() {
+    let unconfirmed = format!("SELECT FROM pg_replication_slots WHERE confirmed_flush_lsn < '{head}'");
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    while !server.execute(&unconfirmed).await.is_empty() {
         assert!(Instant::now() < deadline, "the source keeps what is stored here\n{}", daemon.log());
         sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// What comes while the replica is away goes to disk: the source forgets it, and memory does not grow with it. Once it is
-/// back it shows all of that.
+/// Changes that arrive while the replica is unreachable go to disk: the source's slot advances, and memory does not grow. Once the replica is back, all of them become visible.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_replica_that_is_away_costs_disk_and_nothing_else() {
+async fn an_unreachable_replica_costs_disk_and_nothing_else() {
     let (bank, mut replica) = (bank(2, 1_000).await, empty_bank(&[]).await);
-    // What comes is noise, and nobody is to try and compress it.
+    // The data is random, so the servers should not try to compress it.
     for server in bank.iter().chain([&replica]) {
         server.execute("ALTER TABLE filler ALTER body SET STORAGE EXTERNAL").await;
     }
@@ -58,23 +56,23 @@ async fn a_replica_that_is_away_costs_disk_and_nothing_else() {
     }
     let moved = tellers.stop().await;
     for server in &bank {
-        until_forgotten(&daemon, server).await;
+        until_confirmed(&daemon, server).await;
     }
-    let (while_away, stored) = (daemon.resident(), daemon.on_disk());
+    let (while_down, stored) = (daemon.resident(), daemon.on_disk());
     until_stream(&daemon, "waiting", "reports").await;
-    assert!(while_away < MOST_MEMORY, "from {} to {} MiB", before / MIB, while_away / MIB);
-    // A restart meanwhile reads back nothing but what it has to know.
+    assert!(while_down < MEMORY_MAX, "from {} to {} MiB", before / MIB, while_down / MIB);
+    // A restart in this state reads back only what the daemon needs.
     daemon.kill();
     daemon.start();
     replica.start_server().await;
     let back = Instant::now();
     until_equal(&daemon, &replica, &bank, &["accounts", "legs", "filler"]).await;
     let caught_up = daemon.resident();
-    assert!(caught_up < MOST_MEMORY, "from {} to {} MiB", before / MIB, caught_up / MIB);
+    assert!(caught_up < MEMORY_MAX, "from {} to {} MiB", before / MIB, caught_up / MIB);
     eprintln!(
         "{moved} transfers; memory {} MiB, {} while it was away, {} once it had caught up after {:?}; disk from {} to {} MiB",
         before / MIB,
-        while_away / MIB,
+        while_down / MIB,
         caught_up / MIB,
         back.elapsed(),
         on_disk / MIB,
@@ -84,8 +82,7 @@ async fn a_replica_that_is_away_costs_disk_and_nothing_else() {
     assert!(daemon.terminate().success(), "{}", daemon.log());
 }
 
-/// A second daemon on the same replica and sources is refused by name, whether it has a folder of its own or the same one;
-/// the first goes on. So does it when the server takes no writes for a while.
+/// A second daemon on the same replica and sources is refused with an explicit error, whether it has its own data directory or shares one, and the first daemon continues. The first also survives the replica server being temporarily read-only.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_second_daemon_is_refused_and_the_first_goes_on() {
     let (bank, replica) = (bank(2, 1_000).await, empty_bank(&[]).await);
@@ -102,13 +99,13 @@ async fn a_second_daemon_is_refused_and_the_first_goes_on() {
     until_stream(&second, "stopped", another).await;
     second.until("the replica is another's", || second.log().contains("belongs to another untorn").then_some(())).await;
     assert!(second.status().is_none_or(|status| status["ready"] == false), "{}", second.log());
-    let same = daemon.beside(&sections).configured(&["run"]);
-    let said = String::from_utf8_lossy(&same.stderr);
+    let same = daemon.with_same_data_dir(&sections).config_command(&["run"]);
+    let stderr = String::from_utf8_lossy(&same.stderr);
     assert!(
-        !same.status.success() && said.contains("is in use by another process; stop it, or use another folder"),
-        "{said}"
+        !same.status.success() && stderr.contains("is in use by another process; stop it, or use another folder"),
+        "{stderr}"
     );
-    // While nobody reads the slots they are not free either, whatever the second one's next process knows.
+    // The slots are refused to the second daemon even while no process reads them, and even after it restarts.
     daemon.kill();
     second.kill();
     second.start();
@@ -135,8 +132,7 @@ async fn a_second_daemon_is_refused_and_the_first_goes_on() {
     assert!(daemon.terminate().success(), "{}", daemon.log());
 }
 
-/// A table without a primary key: each update and delete takes exactly one of its rows, and one that is not there stops the stream
-/// by name.
+/// In a table without a primary key, each update and delete affects exactly one row. If that row is missing, the stream stops with an explicit error.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rows_without_a_key_are_changed_one_by_one() {
     let (source, replica) = ([Postgres::start().await], Postgres::start().await);
@@ -174,16 +170,16 @@ async fn rows_without_a_key_are_changed_one_by_one() {
         server.execute(change).await;
         until_equal(&daemon, &replica, &source, &["lines", "items"]).await;
     }
-    // A row that somebody else wrote, and one that he removed.
+    // Another client inserts one row at the replica and deletes another.
     replica.execute("INSERT INTO lines VALUES ('nobody', 1); DELETE FROM lines WHERE line = 'y'").await;
-    let verified = daemon.ask(&["verify", "--table", "public.lines", "--format", "json"]);
+    let verified = daemon.admin_command(&["verify", "--table", "public.lines", "--format", "json"]);
     let report = &json_lines(&verified)[0]["tables"][0];
     let found = report["differences"].as_array().unwrap().iter();
     let mut found: Vec<String> = found.map(|one| format!("{} {}", one["kind"], one["key"][0][1])).collect();
     found.sort_unstable();
     assert_eq!(found, [r#""extra" "nobody""#, r#""missing" "y""#], "{verified:?}");
     replica.execute("DELETE FROM lines WHERE line = 'nobody'; INSERT INTO lines VALUES ('y', 1)").await;
-    // A large one, whose old rows stand in the way of its new ones.
+    // A large transaction, whose old rows conflict with its new ones in a unique index.
     replica.execute("CREATE UNIQUE INDEX ON lines (n) WHERE line = 'large'").await;
     server
         .execute("INSERT INTO lines SELECT 'large', n, to_json(repeat('x', 900)) FROM generate_series(10, 9000) n")
@@ -191,7 +187,7 @@ async fn rows_without_a_key_are_changed_one_by_one() {
     server.execute("UPDATE lines SET price = 1 WHERE line = 'large'").await;
     until_equal(&daemon, &replica, &source, &["lines"]).await;
     server.execute("DELETE FROM lines WHERE line = 'large'").await;
-    // A column that old rows have a value in, and one that goes.
+    // Add a column with a default for existing rows, and drop another.
     server.execute("ALTER TABLE lines ADD COLUMN later int DEFAULT 7, DROP COLUMN more").await;
     replica.execute("ALTER TABLE lines ADD COLUMN later int").await;
     server
@@ -206,9 +202,9 @@ async fn rows_without_a_key_are_changed_one_by_one() {
         )
         .await;
     let copied = async |column: &str| {
-        let stands = format!("SELECT count(*) FROM lines WHERE line = 'z' AND {column} IS NULL");
+        let query = format!("SELECT count(*) FROM lines WHERE line = 'z' AND {column} IS NULL");
         for _ in 0..600 {
-            if replica.execute(&stands).await == ["1"] {
+            if replica.execute(&query).await == ["1"] {
                 return;
             }
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
@@ -216,7 +212,7 @@ async fn rows_without_a_key_are_changed_one_by_one() {
         panic!("the table is not copied again: {:?}\n{}", daemon.status(), daemon.log());
     };
     copied("at").await;
-    // What a row holds changes within one transaction, too.
+    // The columns also change within a single transaction.
     replica.execute("ALTER TABLE lines ADD COLUMN last int, ADD COLUMN first int").await;
     server
         .execute(
@@ -232,7 +228,7 @@ async fn rows_without_a_key_are_changed_one_by_one() {
     assert!(daemon.terminate().success(), "{}", daemon.log());
 }
 
-/// Somebody has deleted a row of the replica that the source goes on to change.
+/// A row is deleted at the replica, and the source then changes it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_row_without_a_key_that_is_not_there_has_its_table_copied_again() {
     let (source, replica) = ([Postgres::start().await], Postgres::start().await);

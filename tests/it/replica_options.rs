@@ -1,7 +1,7 @@
-//! What a PostgreSQL replica lacks, refuses or loses, and what untorn does about it as it is configured.
+//! What untorn does, depending on its configuration, when a PostgreSQL replica lacks, rejects or loses something.
 
 use crate::replica_postgres::{into, refused, until_equal, until_stream};
-use crate::support::daemon::{Daemon, PATIENCE, at_home, binary};
+use crate::support::daemon::{Daemon, WAIT_TIMEOUT, isolate_in, binary};
 use crate::support::postgres::{Postgres, execute};
 use crate::support::small_disk::SmallDisk;
 use std::time::Duration;
@@ -12,8 +12,8 @@ const DOCUMENTS: &str = "CREATE TABLE documents (id int8 PRIMARY KEY, body text)
     CREATE PUBLICATION untorn FOR ALL TABLES";
 
 /// Waits until the replica has a table.
-async fn until_made(daemon: &Daemon, replica: &Postgres, table: &str) {
-    let deadline = Instant::now() + PATIENCE;
+async fn until_created(daemon: &Daemon, replica: &Postgres, table: &str) {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while replica.execute(&format!("SELECT FROM pg_class WHERE relname = '{table}'")).await.is_empty() {
         assert!(Instant::now() < deadline, "{table} is not made\n{}", daemon.log());
         sleep(Duration::from_millis(50)).await;
@@ -21,7 +21,7 @@ async fn until_made(daemon: &Daemon, replica: &Postgres, table: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn commits_that_do_not_wait_lose_nothing_and_what_is_missing_is_made() {
+async fn asynchronous_commits_lose_nothing_and_what_is_missing_is_created() {
     let servers = [Postgres::start().await];
     let [source] = &servers;
     source.execute(DOCUMENTS).await;
@@ -30,28 +30,28 @@ async fn commits_that_do_not_wait_lose_nothing_and_what_is_missing_is_made() {
     let mut daemon = Daemon::new(&into(&replica, &servers, options));
     daemon.start();
     daemon.until_ready().await;
-    until_made(&daemon, &replica, "documents").await;
+    until_created(&daemon, &replica, "documents").await;
     until_equal(&daemon, &replica, &servers, &["documents"]).await;
-    // The first cut holds copied rows and no decision. Once they are not staged any more it must not be lost either.
+    // The first cut contains copied rows and no decision. It must not be lost either, once those rows are no longer staged.
     sleep(Duration::from_secs(1)).await;
     replica.kill();
     replica.start_server().await;
-    until_made(&daemon, &replica, "documents").await;
+    until_created(&daemon, &replica, "documents").await;
     until_equal(&daemon, &replica, &servers, &["documents"]).await;
-    // Rows by COPY, rows that were there already, and both in one run.
+    // New rows (written by COPY), existing rows, and both in one run.
     for round in 1..=5 {
         let (from, to) = (round * 1_000, round * 1_000 + 999);
         source.execute(&format!("INSERT INTO documents SELECT id, 'a\\b' FROM generate_series({from}, {to}) id")).await;
         source.execute(&format!("UPDATE documents SET body = body || '{round}' WHERE id % 3 = 0")).await;
         source.execute(&format!("DELETE FROM documents WHERE id = {from}")).await;
         if round % 2 == 0 {
-            // What it had committed and not written is gone.
+            // The crash loses what the server had committed but not flushed.
             replica.kill();
             replica.start_server().await;
         }
     }
-    // The table itself may be among what is gone.
-    until_made(&daemon, &replica, "documents").await;
+    // The table's creation may have been lost too.
+    until_created(&daemon, &replica, "documents").await;
     until_equal(&daemon, &replica, &servers, &["documents"]).await;
     source
         .execute(
@@ -60,13 +60,13 @@ async fn commits_that_do_not_wait_lose_nothing_and_what_is_missing_is_made() {
         .await;
     source.execute("ALTER TABLE documents ADD COLUMN more timestamptz").await;
     source.execute("UPDATE documents SET more = '2026-01-01 00:00:00Z' WHERE id < 50").await;
-    until_made(&daemon, &replica, "late").await;
+    until_created(&daemon, &replica, "late").await;
     until_equal(&daemon, &replica, &servers, &["late", "documents"]).await;
-    // A replica that keeps no times says so.
-    let output = daemon.ask(&["scan", "--table", "public.late", "--with-time", "--format", "json"]);
+    // A replica that stores no commit times returns null for them.
+    let output = daemon.admin_command(&["scan", "--table", "public.late", "--with-time", "--format", "json"]);
     let scanned = String::from_utf8_lossy(&output.stdout).into_owned();
     assert_eq!(scanned, "{\"a\":\"x\",\"b\":1,\"n\":\"2.50\",\"_hybrid_time\":null}\n");
-    // After a stop, too, all of it is durable: the server crashes behind the daemon's back.
+    // Everything is durable after a clean shutdown too: the server crashes while the daemon is down.
     assert!(daemon.terminate().success(), "{}", daemon.log());
     replica.kill();
     replica.start_server().await;
@@ -89,25 +89,25 @@ async fn a_full_server_other_types_and_a_session_of_an_owner_that_was_killed() {
              CREATE TABLE names (name text COLLATE blind PRIMARY KEY)",
         )
         .await;
-    // The table's rows live on a disk of their own, which is small.
-    let disk = SmallDisk::mount(replica.socket_folder().join("small"), "8m");
-    disk.give_to("postgres");
+    // The table is stored on a small disk of its own.
+    let disk = SmallDisk::mount(replica.socket_dir().join("small"), "8m");
+    disk.chown("postgres");
     replica
-        .execute(&format!("CREATE TABLESPACE small LOCATION '{}'", replica.socket_folder().join("small").display()))
+        .execute(&format!("CREATE TABLESPACE small LOCATION '{}'", replica.socket_dir().join("small").display()))
         .await;
     replica.execute("CREATE TABLE documents (id int4 PRIMARY KEY, body varchar(10000)) TABLESPACE small").await;
     let sections = into(&replica, &servers, "");
     let mut daemon = Daemon::new(&sections);
-    let check = daemon.configured(&["check", "--connect"]);
-    let told = String::from_utf8_lossy(&check.stderr).into_owned();
-    let mend = "ALTER TABLE \"public\".\"documents\" ALTER COLUMN \"id\" TYPE \"int8\"";
-    assert!(!check.status.success() && told.contains("int4 in its key column") && told.contains(mend), "{told}");
+    let check = daemon.config_command(&["check", "--connect"]);
+    let report = String::from_utf8_lossy(&check.stderr).into_owned();
+    let remedy = "ALTER TABLE \"public\".\"documents\" ALTER COLUMN \"id\" TYPE \"int8\"";
+    assert!(!check.status.success() && report.contains("int4 in its key column") && report.contains(remedy), "{report}");
     let collate = "ALTER TABLE \"public\".\"names\" ALTER COLUMN \"name\" TYPE \"text\" COLLATE \"C\";";
-    assert!(told.contains("takes different texts for equal") && told.contains(collate), "{told}");
+    assert!(report.contains("takes different texts for equal") && report.contains(collate), "{report}");
     replica.execute(collate).await;
-    // The daemon says the same, and goes on when it is mended.
+    // The daemon reports the same problem, and resumes once it is fixed.
     daemon.start();
-    let stopped = |log: &str| log.contains(mend);
+    let stopped = |log: &str| log.contains(remedy);
     daemon.until("the type is named", || stopped(&daemon.log()).then_some(())).await;
     replica.execute("ALTER TABLE documents ALTER COLUMN id TYPE int8").await;
     until_equal(&daemon, &replica, &servers, &["documents", "names"]).await;
@@ -116,7 +116,7 @@ async fn a_full_server_other_types_and_a_session_of_an_owner_that_was_killed() {
     source.execute("INSERT INTO documents VALUES (1000, repeat('x', 20000))").await;
     until_stream(&daemon, "stopped", "value too long").await;
     let transaction = refused(&daemon);
-    assert!(daemon.ask(&["skip", &transaction]).status.success());
+    assert!(daemon.admin_command(&["skip", &transaction]).status.success());
     source.execute("DELETE FROM documents WHERE id = 1000").await;
     until_equal(&daemon, &replica, &servers, &["documents"]).await;
 
@@ -128,9 +128,9 @@ async fn a_full_server_other_types_and_a_session_of_an_owner_that_was_killed() {
     disk.resize("200m");
     until_equal(&daemon, &replica, &servers, &["documents"]).await;
 
-    // The session of an owner that was killed while it waited for a lock is ended by the next one.
-    let holder = replica.connect().await;
-    execute(&holder, "BEGIN; LOCK TABLE documents IN SHARE MODE").await;
+    // An owner is killed while its session waits for a lock. The next owner terminates that session.
+    let locker = replica.connect().await;
+    execute(&locker, "BEGIN; LOCK TABLE documents IN SHARE MODE").await;
     source.execute("UPDATE documents SET body = 'after' WHERE id < 10").await;
     let waiting = "SELECT pid FROM pg_locks JOIN untorn.progress ON pid = backend WHERE NOT granted";
     let old = loop {
@@ -141,19 +141,19 @@ async fn a_full_server_other_types_and_a_session_of_an_owner_that_was_killed() {
     };
     daemon.kill();
     daemon.start();
-    let lives = format!("SELECT pid FROM pg_stat_activity WHERE pid = {old}");
-    let taken = "SELECT backend FROM untorn.progress";
-    while replica.execute(taken).await == [old.clone()] {
+    let old_session = format!("SELECT pid FROM pg_stat_activity WHERE pid = {old}");
+    let owner_backend = "SELECT backend FROM untorn.progress";
+    while replica.execute(owner_backend).await == [old.clone()] {
         sleep(Duration::from_millis(20)).await;
     }
-    assert!(replica.execute(&lives).await.is_empty(), "the new owner is there, and the old one's session as well");
-    execute(&holder, "COMMIT").await;
+    assert!(replica.execute(&old_session).await.is_empty(), "the new owner is there, and the old one's session as well");
+    execute(&locker, "COMMIT").await;
     until_equal(&daemon, &replica, &servers, &["documents"]).await;
     assert!(daemon.terminate().success(), "{}", daemon.log());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn check_names_what_a_replica_server_lacks_and_its_statements_mend_it() {
+async fn check_names_what_a_replica_server_lacks_and_its_statements_fix_it() {
     let servers = [Postgres::start().await];
     servers[0].execute(DOCUMENTS).await;
     servers[0].execute("CREATE TABLE late (a text, b int, PRIMARY KEY (a, b))").await;
@@ -173,34 +173,34 @@ async fn check_names_what_a_replica_server_lacks_and_its_statements_mend_it() {
         .await;
     let sections = into(&replica, &servers, "")
         .replace(&replica.url("postgres"), &replica.url("postgres").replace("postgres@", "applier@"));
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("untorn.toml");
-    std::fs::write(&file, format!("data_dir = {:?}\n{sections}", folder.path().join("data"))).unwrap();
-    let mut told = Vec::new();
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("untorn.toml");
+    std::fs::write(&file, format!("data_dir = {:?}\n{sections}", dir.path().join("data"))).unwrap();
+    let mut messages = Vec::new();
     let mut rounds = 0;
     loop {
         let mut command = binary();
-        at_home(command.args(["check", "--connect", "--format", "json", "--config"]).arg(&file), folder.path());
+        isolate_in(command.args(["check", "--connect", "--format", "json", "--config"]).arg(&file), dir.path());
         let output = tokio::task::block_in_place(|| command.output()).unwrap();
         let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-        let faults = report["faults"].as_array().unwrap();
-        if faults.is_empty() {
+        let errors = report["faults"].as_array().unwrap();
+        if errors.is_empty() {
             let summary = report["servers"][1].as_str().unwrap();
             assert!(summary.contains("3 of 3 tables exist; nothing was replicated here yet"), "{report}");
             break;
         }
         let session = replica.connect().await;
-        for fault in faults {
-            assert_eq!(fault["key"], "replica.tablets[0]", "{report}");
-            told.push(fault["what"].as_str().unwrap().to_owned());
-            let sql = fault["sql"].as_str().unwrap();
+        for error in errors {
+            assert_eq!(error["key"], "replica.tablets[0]", "{report}");
+            messages.push(error["what"].as_str().unwrap().to_owned());
+            let sql = error["sql"].as_str().unwrap();
             assert!(!sql.is_empty(), "{report}");
             execute(&session, sql).await;
         }
         rounds += 1;
         assert!(rounds < 5, "{report}");
     }
-    let told = told.join("\n");
+    let messages = messages.join("\n");
     for part in [
         "session_replication_role",
         "schema untorn",
@@ -214,12 +214,12 @@ async fn check_names_what_a_replica_server_lacks_and_its_statements_mend_it() {
         "sequence",
         "a publication here refuses",
     ] {
-        assert!(told.contains(part), "{part} in\n{told}");
+        assert!(messages.contains(part), "{part} in\n{messages}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_the_role_may_not_make_is_listed_and_a_slot_that_is_gone_is_missed() {
+async fn what_the_role_may_not_create_is_listed_and_a_dropped_slot_is_reported() {
     let servers = [Postgres::start().await];
     let [source] = &servers;
     source
@@ -242,13 +242,13 @@ async fn what_the_role_may_not_make_is_listed_and_a_slot_that_is_gone_is_missed(
         .replace(&replica.url("postgres"), &replica.url("postgres").replace("postgres@", "applier@"));
     let mut daemon = Daemon::new(&sections);
     let checked = |daemon: &Daemon| {
-        let output = daemon.configured(&["check", "--connect"]);
+        let output = daemon.config_command(&["check", "--connect"]);
         String::from_utf8_lossy(&output.stderr).into_owned() + &String::from_utf8_lossy(&output.stdout)
     };
-    let told = checked(&daemon);
-    let mend = "ALTER ROLE applier RESET default_transaction_read_only;";
-    assert!(told.contains("is float4 here and float8 at the source") && told.contains(mend), "{told}");
-    replica.execute(mend).await;
+    let report = checked(&daemon);
+    let remedy = "ALTER ROLE applier RESET default_transaction_read_only;";
+    assert!(report.contains("is float4 here and float8 at the source") && report.contains(remedy), "{report}");
+    replica.execute(remedy).await;
     daemon.start();
     until_equal(&daemon, &replica, &servers, &["prices"]).await;
 
@@ -256,19 +256,19 @@ async fn what_the_role_may_not_make_is_listed_and_a_slot_that_is_gone_is_missed(
     until_stream(&daemon, "stopped", "may not add them; run there:\nALTER TABLE \"public\".\"prices\" ADD COLUMN")
         .await;
     replica.execute("ALTER TABLE prices ADD COLUMN note text").await;
-    daemon.ask(&["retry"]);
+    daemon.admin_command(&["retry"]);
     until_equal(&daemon, &replica, &servers, &["prices"]).await;
     source.execute("CREATE TABLE late (id int PRIMARY KEY); INSERT INTO late VALUES (1)").await;
     until_stream(&daemon, "stopped", "may not create it; run there:\nCREATE TABLE \"public\".\"late\"").await;
-    let told = checked(&daemon);
-    assert!(told.contains("GRANT USAGE, CREATE ON SCHEMA \"public\" TO \"applier\""), "{told}");
+    let report = checked(&daemon);
+    assert!(report.contains("GRANT USAGE, CREATE ON SCHEMA \"public\" TO \"applier\""), "{report}");
     replica.execute("GRANT CREATE ON SCHEMA public TO applier").await;
-    daemon.ask(&["retry"]);
-    until_made(&daemon, &replica, "late").await;
+    daemon.admin_command(&["retry"]);
+    until_created(&daemon, &replica, "late").await;
     until_equal(&daemon, &replica, &servers, &["prices", "late"]).await;
 
     assert!(daemon.terminate().success(), "{}", daemon.log());
     source.drop_slot("shard_a").await;
-    let told = checked(&daemon);
-    assert!(told.contains("slot \"shard_a\" is gone, and the replica shows transactions of \"shard-a\""), "{told}");
+    let report = checked(&daemon);
+    assert!(report.contains("slot \"shard_a\" is gone, and the replica shows transactions of \"shard-a\""), "{report}");
 }

@@ -1,8 +1,8 @@
-//! PostgreSQL as the replica: people read it with their own clients, and it is never torn, whoever is killed.
+//! PostgreSQL as the replica: ordinary clients read it, and it is never torn, whichever process is killed.
 
 use crate::postgres_e2e::{ACCOUNTS, BALANCE, Tellers, bank};
-use crate::support::daemon::{Daemon, PATIENCE, source_of};
-use crate::support::pace::{ask_later, breathe};
+use crate::support::daemon::{Daemon, WAIT_TIMEOUT, source_of};
+use crate::support::pace::{back_off, throttle};
 use crate::support::postgres::{Postgres, execute};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
-/// The sections that replicate these servers into that one.
+/// Returns the configuration sections that replicate `servers` into `replica`.
 pub fn into(replica: &Postgres, servers: &[Postgres], more: &str) -> String {
     let url = replica.url("postgres");
     format!(
@@ -20,7 +20,7 @@ pub fn into(replica: &Postgres, servers: &[Postgres], more: &str) -> String {
     )
 }
 
-/// A server with the bank's tables, empty.
+/// Starts a server with the bank's tables, empty.
 pub async fn empty_bank(settings: &[&str]) -> Postgres {
     let replica = Postgres::start_with(settings).await;
     replica
@@ -33,7 +33,7 @@ pub async fn empty_bank(settings: &[&str]) -> Postgres {
     replica
 }
 
-/// Somebody with a client of their own, who adds up everything again and again.
+/// A PostgreSQL client that repeatedly sums up all accounts and transfers, and asserts that no read is torn.
 pub struct Auditor {
     stop: Arc<AtomicBool>,
     seen: Arc<AtomicU64>,
@@ -48,7 +48,7 @@ impl Auditor {
             let sums = "SELECT (SELECT count(*) || ',' || coalesce(sum(balance), 0) FROM accounts),
                                (SELECT count(*) FROM (SELECT transfer FROM legs GROUP BY transfer
                                                       HAVING count(*) <> max(of)) torn)";
-            let (none, whole) = ("0,0|0".to_owned(), format!("{accounts},{}|0", accounts * BALANCE));
+            let (none, complete) = ("0,0|0".to_owned(), format!("{accounts},{}|0", accounts * BALANCE));
             while !stopping.load(Ordering::Relaxed) {
                 let Ok((session, connection)) = tokio_postgres::connect(&url, tokio_postgres::NoTls).await else {
                     sleep(Duration::from_millis(50)).await;
@@ -56,7 +56,7 @@ impl Auditor {
                 };
                 tokio::spawn(connection);
                 while !stopping.load(Ordering::Relaxed) {
-                    let asked = Instant::now();
+                    let polled_at = Instant::now();
                     let Ok(rows) = session.simple_query(sums).await else { break };
                     let row = rows.iter().find_map(|row| match row {
                         tokio_postgres::SimpleQueryMessage::Row(row) => {
@@ -66,11 +66,11 @@ impl Auditor {
                     });
                     let row = row.expect("a row");
                     let seen = counting.load(Ordering::Relaxed);
-                    assert!(row == whole || seen == 0 && row == none, "a torn read: {row}");
-                    if row == whole {
+                    assert!(row == complete || seen == 0 && row == none, "a torn read: {row}");
+                    if row == complete {
                         counting.fetch_add(1, Ordering::Relaxed);
                     }
-                    breathe(asked).await;
+                    throttle(polled_at).await;
                 }
             }
         });
@@ -84,7 +84,7 @@ impl Auditor {
     }
 }
 
-/// A table's rows on several servers together.
+/// Returns a table's rows from all of `servers`, sorted.
 async fn rows(servers: &[&Postgres], table: &str) -> Vec<String> {
     let mut rows = Vec::new();
     for server in servers {
@@ -94,42 +94,41 @@ async fn rows(servers: &[&Postgres], table: &str) -> Vec<String> {
     rows
 }
 
-/// How many rows a table has on several servers together, and the sum of what each hashes to: while these differ, nobody has
-/// to carry the rows here.
+/// Returns a table's row count and the sum of its rows' hashes over all of `servers`. While two digests differ, there is no need to fetch the rows.
 async fn digest(servers: &[&Postgres], table: &str) -> (i64, i128) {
     let sql = format!("SELECT count(*), coalesce(sum(hashtextextended(t::text, 0)), 0) FROM {table} t");
     let mut digest = (0, 0);
     for server in servers {
-        let answer = server.execute(&sql).await.remove(0);
-        let (count, sum) = answer.split_once('|').unwrap();
+        let result = server.execute(&sql).await.remove(0);
+        let (count, sum) = result.split_once('|').unwrap();
         digest = (digest.0 + count.parse::<i64>().unwrap(), digest.1 + sum.parse::<i128>().unwrap());
     }
     digest
 }
 
-/// Waits until the replica's tables hold what the servers hold.
+/// Waits until the replica's tables equal those of the source servers.
 pub async fn until_equal(daemon: &Daemon, replica: &Postgres, servers: &[Postgres], tables: &[&str]) {
     until_equal_over(daemon, &[replica], servers, tables).await;
 }
 
-/// The same, where the tables' rows are spread over several replica servers.
+/// Like `until_equal`, for tables that are spread over several replica servers.
 pub async fn until_equal_over(daemon: &Daemon, replica: &[&Postgres], servers: &[Postgres], tables: &[&str]) {
     let servers: Vec<&Postgres> = servers.iter().collect();
     for table in tables {
-        let begun = Instant::now();
-        let wanted = digest(&servers, table).await;
+        let started_at = Instant::now();
+        let expected = digest(&servers, table).await;
         loop {
-            let asked = Instant::now();
-            if digest(replica, table).await == wanted && rows(replica, table).await == rows(&servers, table).await {
+            let polled_at = Instant::now();
+            if digest(replica, table).await == expected && rows(replica, table).await == rows(&servers, table).await {
                 break;
             }
-            if begun.elapsed() > PATIENCE {
-                let (held, wanted) = (rows(replica, table).await, rows(&servers, table).await);
-                let differs = held.iter().zip(&wanted).find(|(held, wanted)| held != wanted);
-                let (held, wanted) = (held.len(), wanted.len());
-                panic!("{table}: {held} rows here, {wanted} there, {differs:.200?}\n{}", daemon.log());
+            if started_at.elapsed() > WAIT_TIMEOUT {
+                let (actual, expected) = (rows(replica, table).await, rows(&servers, table).await);
+                let differs = actual.iter().zip(&expected).find(|(held, wanted)| held != wanted);
+                let (actual, expected) = (actual.len(), expected.len());
+                panic!("{table}: {actual} rows here, {expected} there, {differs:.200?}\n{}", daemon.log());
             }
-            ask_later(begun, asked).await;
+            back_off(started_at, polled_at).await;
         }
     }
 }
@@ -147,13 +146,13 @@ async fn it_is_ready_only_once_the_first_cut_can_be_read() {
     execute(&session, "BEGIN; LOCK TABLE t IN ACCESS EXCLUSIVE MODE").await;
     let mut daemon = Daemon::new(&into(&replica, &source, ""));
     daemon.start();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     let waits = "SELECT 1 FROM pg_locks WHERE NOT granted";
     while replica.execute(waits).await.is_empty() {
         assert!(Instant::now() < deadline, "the first cut is not written\n{}", daemon.log());
         sleep(Duration::from_millis(50)).await;
     }
-    // Whatever the log has decided by now: nobody can read it.
+    // No matter what the transaction log has decided by now, it cannot be read yet.
     sleep(Duration::from_secs(1)).await;
     assert_eq!(daemon.status().unwrap()["ready"], false);
     assert!(daemon.metrics().contains("\nuntorn_ready_info 0"), "{}", daemon.metrics());
@@ -164,7 +163,7 @@ async fn it_is_ready_only_once_the_first_cut_can_be_read() {
     execute(&session, "COMMIT").await;
     daemon.until_ready().await;
     assert_eq!(daemon.scan("public.t", "safe", "csv").unwrap().lines().last(), Some("1"));
-    // What was shown once is shown after a restart, too.
+    // What has been visible is still visible after a restart.
     daemon.kill();
     daemon.start();
     daemon.until_ready().await;
@@ -201,30 +200,30 @@ async fn readers_of_the_server_never_see_a_part_of_a_transaction() {
     let moved = tellers.stop().await;
     until_equal(&daemon, &replica, &bank, &["accounts", "legs", "filler"]).await;
     let seen = auditor.stop().await;
-    // Whose rows a server emptied is not known where several write: it is refused, and can be skipped.
+    // When several servers write to a table, it is unknown which rows a TRUNCATE removed. It is refused, and can be skipped.
     bank[0].execute("TRUNCATE filler").await;
     until_stream(&daemon, "stopped", "several source servers").await;
     bank[0].execute("INSERT INTO filler VALUES (1, 'after')").await;
     replica.execute("DELETE FROM filler WHERE id < 1000000").await;
-    assert!(daemon.ask(&["skip", &refused(&daemon)]).status.success());
+    assert!(daemon.admin_command(&["skip", &refused(&daemon)]).status.success());
     until_equal(&daemon, &replica, &bank, &["filler"]).await;
     eprintln!("{moved} transfers, {seen} reads");
     assert!(moved > 0 && seen > 0);
     assert!(daemon.terminate().success(), "{}", daemon.log());
 }
 
-/// Waits until a stream of the status is in a state for a cause.
+/// Waits until the status lists a stream in `state` whose cause contains `cause`.
 pub async fn until_stream(daemon: &Daemon, state: &str, cause: &str) {
     daemon
         .until_status(&format!("a stream is {state}: {cause}"), |status| {
             let streams = status["streams"].as_array().expect("streams");
-            let fits = |stream: &serde_json::Value| stream["cause"].as_str().is_some_and(|said| said.contains(cause));
+            let fits = |stream: &serde_json::Value| stream["cause"].as_str().is_some_and(|text| text.contains(cause));
             streams.iter().any(|stream| stream["state"] == state && fits(stream))
         })
         .await;
 }
 
-/// The transaction that the replica refuses.
+/// Returns the ID of the transaction that the replica rejects.
 pub fn refused(daemon: &Daemon) -> String {
     let status = daemon.status().expect("a status");
     let cause = status["streams"][0]["cause"].as_str().expect("a cause");
@@ -262,7 +261,7 @@ async fn every_kind_of_table_and_change_arrives_and_what_is_refused_is_named() {
         .await;
     let servers = [source];
     let url = replica.url("postgres").replace("postgres@", "applier@");
-    // Sessions that the source ends when they are idle would keep a table that comes late from being known.
+    // The source terminates idle sessions, which must not prevent a table that is added later from being discovered.
     let source =
         source_of(&servers).replace("sslmode=disable", "sslmode=disable&options=-c%20idle_session_timeout=300");
     let sections =
@@ -287,11 +286,11 @@ async fn every_kind_of_table_and_change_arrives_and_what_is_refused_is_named() {
         .await;
     let all = ["items", "parts", "notes", "parted"];
     until_equal(&daemon, &replica, &servers, &all).await;
-    // The replica's rows as the daemon scans them, and what it cannot serve.
+    // A scan through the daemon returns the replica's rows, but cannot read at a given time.
     let scanned = daemon.scan("public.items", "safe", "csv").expect("a scan");
     assert_eq!(scanned.lines().count(), 50);
     assert!(daemon.scan("public.items", &daemon.safe_time(), "csv").unwrap_err().contains("one moment"));
-    // Two tables of which one names the other are emptied and filled. Whoever began to read before sees all that was there.
+    // Two tables linked by a foreign key are truncated and refilled. A reader with an older snapshot still sees all old rows.
     let reader = replica.connect().await;
     execute(&reader, "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM notes LIMIT 1").await;
     source
@@ -305,7 +304,7 @@ async fn every_kind_of_table_and_change_arrives_and_what_is_refused_is_named() {
     assert_eq!(replica.execute(counted).await, ["50|1"]);
     assert_eq!(execute(&reader, &format!("{counted}; COMMIT")).await, ["50|16"]);
 
-    // A row that the replica refuses: its key, the statement, PostgreSQL's words, the transaction.
+    // The replica rejects a row. The cause names its key, the statement, PostgreSQL's message and the transaction.
     replica.execute("INSERT INTO items VALUES (-1, 'taken', 0, NULL)").await;
     source.execute("INSERT INTO items VALUES (60, 'taken', 1, 'of the source')").await;
     until_stream(&daemon, "stopped", "(60)").await;
@@ -316,7 +315,7 @@ async fn every_kind_of_table_and_change_arrives_and_what_is_refused_is_named() {
     }
     source.execute("UPDATE items SET price = 2 WHERE id = 60").await;
     replica.execute("DELETE FROM items WHERE id = -1").await;
-    assert!(daemon.ask(&["retry"]).status.success());
+    assert!(daemon.admin_command(&["retry"]).status.success());
     until_equal(&daemon, &replica, &servers, &all).await;
 
     replica.execute("ALTER TABLE items ADD CHECK (price < 1000)").await;
@@ -327,31 +326,31 @@ async fn every_kind_of_table_and_change_arrives_and_what_is_refused_is_named() {
     let cause = status["streams"][0]["cause"].as_str().expect("a cause");
     let transaction =
         cause.split("transaction ").nth(1).and_then(|rest| rest.split([',', ':']).next()).expect("its id");
-    assert!(!daemon.ask(&["skip", "x999999"]).status.success());
-    let skipped = daemon.ask(&["skip", transaction]);
-    let told = String::from_utf8_lossy(&skipped.stdout).into_owned();
-    assert!(skipped.status.success() && told.contains(&format!("skipped: {transaction}")), "{told}");
+    assert!(!daemon.admin_command(&["skip", "x999999"]).status.success());
+    let skipped = daemon.admin_command(&["skip", transaction]);
+    let stdout = String::from_utf8_lossy(&skipped.stdout).into_owned();
+    assert!(skipped.status.success() && stdout.contains(&format!("skipped: {transaction}")), "{stdout}");
     until_equal(&daemon, &replica, &servers, &all).await;
     assert_eq!(replica.execute("SELECT transaction FROM untorn.skipped").await, [transaction]);
-    // The streams went on with that, and what was asked for is on record, with what was refused.
+    // The streams have resumed, and the audit log records the requests, including the refused one.
     let runs =
         |status: &serde_json::Value| status["streams"].as_array().unwrap().iter().all(|s| s["state"] == "running");
     daemon.until_status("every stream runs", runs).await;
     let log = daemon.log();
-    // What was tried again is the tablet `shop`, or `shard-a` alone where the tablet had done so by itself just before.
+    // The retry's subject is the tablet `shop`, or only `shard-a` if the tablet had just retried by itself.
     for (what, subject, outcome) in
         [("retry", "sh", "done"), ("skip", "x999999", "failed"), ("skip", transaction, "done")]
     {
         let fits = |line: &&str| {
-            let said = |name: &str, value: &str| {
+            let has_field = |name: &str, value: &str| {
                 line.contains(&format!("{name}=\"{value}")) || line.contains(&format!("{name}={value}"))
             };
-            line.contains("untorn::audit") && said("what", what) && said("subject", subject) && said("outcome", outcome)
+            line.contains("untorn::audit") && has_field("what", what) && has_field("subject", subject) && has_field("outcome", outcome)
         };
         assert!(log.lines().any(|line| fits(&line)), "no audit line of {what} {subject}: {outcome}\n{log}");
     }
 
-    // What passes is waited for, and named.
+    // Transient problems are reported and waited out.
     let read_only = async |on: &str| {
         replica.execute(&format!("ALTER SYSTEM SET default_transaction_read_only = {on}")).await;
         replica.execute("SELECT pg_reload_conf()").await;
@@ -361,64 +360,64 @@ async fn every_kind_of_table_and_change_arrives_and_what_is_refused_is_named() {
     until_stream(&daemon, "waiting", "read-only").await;
     read_only("off").await;
     until_equal(&daemon, &replica, &servers, &all).await;
-    let holder = replica.connect().await;
-    execute(&holder, "SET application_name = 'a long report'; BEGIN; LOCK TABLE items IN SHARE MODE").await;
+    let locker = replica.connect().await;
+    execute(&locker, "SET application_name = 'a long report'; BEGIN; LOCK TABLE items IN SHARE MODE").await;
     source.execute("INSERT INTO items VALUES (62, 'sixty-two', 1, '')").await;
     until_stream(&daemon, "waiting", "a long report").await;
-    // Nobody's process holds it then.
-    execute(&holder, "PREPARE TRANSACTION 'forgotten'").await;
+    // After PREPARE, no process holds the lock.
+    execute(&locker, "PREPARE TRANSACTION 'forgotten'").await;
     until_stream(&daemon, "waiting", "the prepared transaction 'forgotten'").await;
-    execute(&holder, "COMMIT PREPARED 'forgotten'").await;
+    execute(&locker, "COMMIT PREPARED 'forgotten'").await;
     until_equal(&daemon, &replica, &servers, &all).await;
 
-    // Rows that a policy hides are not taken for rows that are gone.
+    // Rows that a policy hides are not mistaken for deleted rows.
     replica.execute("ALTER TABLE items ENABLE ROW LEVEL SECURITY").await;
     source.execute("DELETE FROM items WHERE id = 62").await;
     until_stream(&daemon, "stopped", "ALTER ROLE \"applier\" BYPASSRLS").await;
     replica.execute("ALTER TABLE items DISABLE ROW LEVEL SECURITY").await;
-    daemon.ask(&["retry"]);
+    daemon.admin_command(&["retry"]);
     until_equal(&daemon, &replica, &servers, &all).await;
 
-    // What the replica lacks is listed with its SQL.
+    // Missing columns and tables are reported with the SQL that creates them.
     source.execute("ALTER TABLE notes ADD COLUMN extra int; INSERT INTO notes (body, extra) VALUES ('third', 3)").await;
     until_stream(&daemon, "stopped", "ADD COLUMN \"extra\" \"int4\"").await;
     replica.execute("ALTER TABLE notes ADD COLUMN extra int").await;
-    daemon.ask(&["retry"]);
+    daemon.admin_command(&["retry"]);
     until_equal(&daemon, &replica, &servers, &all).await;
     source.execute("CREATE TABLE late (id int PRIMARY KEY); INSERT INTO late VALUES (1)").await;
     until_stream(&daemon, "stopped", "CREATE TABLE \"public\".\"late\"").await;
     replica.execute("CREATE TABLE late (id int PRIMARY KEY); GRANT ALL ON late TO applier").await;
-    daemon.ask(&["retry"]);
+    daemon.admin_command(&["retry"]);
     until_equal(&daemon, &replica, &servers, &["late"]).await;
 
-    // What is a table of its own at the source is none at the replica yet: a copy of the whole would empty it.
+    // A partition that is detached at the source is still attached at the replica, where copying the parent would empty it.
     source.execute("ALTER TABLE parted DETACH PARTITION parted_1; INSERT INTO parted_1 VALUES (7, 1)").await;
     let detach = "ALTER TABLE \"public\".\"parted\" DETACH PARTITION \"public\".\"parted_1\"";
     until_stream(&daemon, "stopped", detach).await;
     replica.execute(&format!("{detach}; TRUNCATE parted_1")).await;
-    daemon.ask(&["retry"]);
+    daemon.admin_command(&["retry"]);
     until_equal(&daemon, &replica, &servers, &["parted", "parted_1"]).await;
 
     // Until the stream runs, a second daemon could take its slot.
     daemon.until_status("every stream runs", runs).await;
 
-    // Somebody starts a second daemon on the same replica: it changes nothing.
-    execute(&holder, "BEGIN; CREATE TABLE halfway (); PREPARE TRANSACTION 'untorn other shop 1.1'").await;
+    // A second daemon is started on the same replica, and changes nothing.
+    execute(&locker, "BEGIN; CREATE TABLE halfway (); PREPARE TRANSACTION 'untorn other shop 1.1'").await;
     let mut second = Daemon::new(&sections);
     second.start();
     second
         .until("the second daemon is refused", || second.log().contains("belongs to another untorn").then_some(()))
         .await;
     assert!(second.log().contains("ROLLBACK PREPARED 'untorn other shop 1.1'"), "{}", second.log());
-    execute(&holder, "ROLLBACK PREPARED 'untorn other shop 1.1'").await;
+    execute(&locker, "ROLLBACK PREPARED 'untorn other shop 1.1'").await;
     source.execute("INSERT INTO late VALUES (2)").await;
     until_equal(&daemon, &replica, &servers, &["late"]).await;
     assert!(daemon.terminate().success(), "{}", daemon.log());
 }
 
-/// Decisions before the first cut that are gathered: more than a replica tablet otherwise has on its way.
+/// More decisions accumulate before the first cut than a replica tablet normally has in flight.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn the_first_cut_is_made_however_much_comes_before_it() {
+async fn the_first_cut_completes_however_much_precedes_it() {
     let servers = [Postgres::start().await, Postgres::start().await];
     for (server, table) in servers.iter().zip(["busy", "late"]) {
         server
@@ -433,9 +432,9 @@ async fn the_first_cut_is_made_however_much_comes_before_it() {
     replica
         .execute("CREATE TABLE busy (id int PRIMARY KEY, n int NOT NULL); CREATE TABLE late (LIKE busy INCLUDING ALL)")
         .await;
-    // A slot is not made before this ends, and nothing is shown before every slot is.
-    let holder = servers[1].connect().await;
-    execute(&holder, "BEGIN; UPDATE late SET n = 1 WHERE id = 1").await;
+    // This transaction blocks the slot's creation, and nothing is visible until every slot exists.
+    let blocker = servers[1].connect().await;
+    execute(&blocker, "BEGIN; UPDATE late SET n = 1 WHERE id = 1").await;
     let mut daemon = Daemon::new(&into(&replica, &servers, ""));
     daemon.start();
     let copied = |status: &serde_json::Value| status["streams"][0]["copy"]["state"] == "done";
@@ -444,7 +443,7 @@ async fn the_first_cut_is_made_however_much_comes_before_it() {
     execute(&writer, "SET synchronous_commit = off").await;
     let busy = "DO $$ BEGIN FOR t IN 1..90000 LOOP UPDATE busy SET n = n + 1 WHERE id = 1 + t % 1000; COMMIT; END LOOP; END $$";
     execute(&writer, busy).await;
-    execute(&holder, "COMMIT").await;
+    execute(&blocker, "COMMIT").await;
     until_equal(&daemon, &replica, &servers[..1], &["busy"]).await;
     until_equal(&daemon, &replica, &servers[1..], &["late"]).await;
     assert!(daemon.terminate().success(), "{}", daemon.log());

@@ -1,5 +1,4 @@
-//! Which row a change means at a PostgreSQL replica: keys that are written otherwise and mean the same, rows that were never sent, and
-//! texts of a database without an encoding.
+//! How a change finds its row at a PostgreSQL replica: keys that are equal but spelled differently, rows that were never sent, and text in a database without an encoding.
 
 use crate::replica_postgres::{into, until_equal};
 use crate::support::daemon::{Daemon, source_of};
@@ -18,7 +17,7 @@ async fn a_key_that_is_written_otherwise_is_that_of_one_row() {
             "{tables}; INSERT INTO names {names}; INSERT INTO seen_names {names}; CREATE PUBLICATION untorn FOR ALL TABLES"
         ))
         .await;
-    // The triggers of one table fire, so that each of its changes goes by itself.
+    // One table has triggers that fire, so its changes are applied one at a time.
     replica
         .execute(&format!(
             "{tables}; CREATE FUNCTION see() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RETURN NEW; END $$;
@@ -73,7 +72,7 @@ async fn rows_that_were_never_sent_come_with_a_copy() {
     source.execute("ALTER PUBLICATION untorn SET TABLE parts, lines, few").await;
     source.execute("UPDATE few SET note = 'u' WHERE id % 2 = 0").await;
     until_equal(&daemon, &replica, &servers, &["parts", "few"]).await;
-    // Nor does a row stop the stream that somebody took away here.
+    // A row that was deleted at the replica does not stop the stream either.
     replica.execute("DELETE FROM lines WHERE a = 1; DELETE FROM few WHERE id = 12").await;
     source.execute("UPDATE lines SET b = 'y' WHERE a < 3; UPDATE few SET note = 'v' WHERE id = 12").await;
     until_equal(&daemon, &replica, &servers, &["parts", "few", "lines"]).await;
@@ -101,16 +100,16 @@ async fn texts_without_an_encoding_move_and_are_verified() {
     daemon.until_ready().await;
     execute(&source, "UPDATE names SET name = E'\\xfc' WHERE n = 1; UPDATE names SET n = 22 WHERE n = 2").await;
     let copy = replica.connect_to("bytes").await;
-    let wanted =
+    let expected =
         execute(&source, "SELECT md5(string_agg(n::text || md5(name) || md5(body), ',' ORDER BY n)) FROM names").await;
-    let deadline = std::time::Instant::now() + crate::support::daemon::PATIENCE;
+    let deadline = std::time::Instant::now() + crate::support::daemon::WAIT_TIMEOUT;
     while execute(&copy, "SELECT md5(string_agg(n::text || md5(name) || md5(body), ',' ORDER BY n)) FROM names").await
-        != wanted
+        != expected
     {
         assert!(std::time::Instant::now() < deadline, "{:?}\n{}", daemon.status(), daemon.log());
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     }
-    let verified = daemon.ask(&["verify"]);
+    let verified = daemon.admin_command(&["verify"]);
     assert!(verified.status.success(), "{verified:?}");
     assert!(daemon.terminate().success(), "{}", daemon.log());
 }

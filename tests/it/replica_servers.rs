@@ -1,16 +1,15 @@
-//! Several PostgreSQL servers as one replica: what they show changes at all of them or at none, whoever is killed, and
-//! nothing stays prepared.
+//! Several PostgreSQL servers as one replica: changes become visible on all of them or on none, whichever process is killed, and no transaction is left prepared.
 
 use crate::postgres_e2e::{ACCOUNTS, BALANCE, Tellers, audit, bank};
 use crate::replica_postgres::{Auditor, empty_bank, until_equal, until_equal_over, until_stream};
-use crate::support::daemon::{Daemon, PATIENCE, source_of};
+use crate::support::daemon::{Daemon, WAIT_TIMEOUT, source_of};
 use crate::support::postgres::{Postgres, execute};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The sections that replicate these servers into two: the legs of transfers to the second, everything else to the first.
+/// Returns the configuration sections that replicate `servers` into two replica servers: `legs` to the second, everything else to the first.
 fn into_both(first: &Postgres, second: &Postgres, servers: &[Postgres]) -> String {
     format!(
         "{}[replica]\nkind = \"postgres\"\n[[replica.tablets]]\nname = \"first\"\nurl = \"{}\"\n\
@@ -21,15 +20,15 @@ fn into_both(first: &Postgres, second: &Postgres, servers: &[Postgres]) -> Strin
     )
 }
 
-/// Waits until nothing but this is prepared there.
-async fn until_prepared(daemon: &Daemon, server: &Postgres, wanted: &[&str]) {
-    let deadline = Instant::now() + PATIENCE;
+/// Waits until exactly the `expected` gids are prepared on `server`.
+async fn until_prepared(daemon: &Daemon, server: &Postgres, expected: &[&str]) {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let prepared = server.execute("SELECT gid FROM pg_prepared_xacts ORDER BY gid").await;
-        if prepared == wanted {
+        if prepared == expected {
             return;
         }
-        assert!(Instant::now() < deadline, "{prepared:?} is prepared, not {wanted:?}\n{}", daemon.log());
+        assert!(Instant::now() < deadline, "{prepared:?} is prepared, not {expected:?}\n{}", daemon.log());
         sleep(Duration::from_millis(50)).await;
     }
 }
@@ -40,10 +39,10 @@ async fn servers_commit_together_and_nothing_stays_prepared() {
         (bank(2, 200).await, empty_bank(&[]).await, empty_bank(&["max_prepared_transactions=0"]).await);
     let sections = into_both(&first, &second, &bank);
     let mut daemon = Daemon::new(&sections);
-    // A server that cannot prepare is named.
-    let checked = daemon.configured(&["check", "--connect"]);
-    let said = String::from_utf8_lossy(&checked.stderr).into_owned() + &String::from_utf8_lossy(&checked.stdout);
-    assert!(!checked.status.success() && said.contains("max_prepared_transactions is 0"), "{said}");
+    // A server that cannot prepare transactions is reported.
+    let checked = daemon.config_command(&["check", "--connect"]);
+    let text = String::from_utf8_lossy(&checked.stderr).into_owned() + &String::from_utf8_lossy(&checked.stdout);
+    assert!(!checked.status.success() && text.contains("max_prepared_transactions is 0"), "{text}");
     daemon.start();
     daemon
         .until("a server that cannot prepare is named", || {
@@ -76,20 +75,20 @@ async fn servers_commit_together_and_nothing_stays_prepared() {
             }
         }
     }
-    // The second server refuses to prepare: the release is rolled back at the first, said, and tried again.
-    let holder = second.connect().await;
-    let deadline = Instant::now() + PATIENCE;
+    // The second server refuses to prepare: the joint commit is rolled back on the first, reported, and retried.
+    let blocker = second.connect().await;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     let theirs =
         "CREATE TABLE IF NOT EXISTS theirs (id int); BEGIN; INSERT INTO theirs VALUES (1); PREPARE TRANSACTION 'hers'";
-    while holder.simple_query(theirs).await.is_err() {
-        execute(&holder, "ROLLBACK").await;
+    while blocker.simple_query(theirs).await.is_err() {
+        execute(&blocker, "ROLLBACK").await;
         assert!(Instant::now() < deadline, "the one place is never free");
     }
     until_stream(&daemon, "waiting", "maximum number of prepared transactions").await;
     daemon.kill();
     daemon.start();
     until_stream(&daemon, "waiting", "maximum number of prepared transactions").await;
-    execute(&holder, "COMMIT PREPARED 'hers'").await;
+    execute(&blocker, "COMMIT PREPARED 'hers'").await;
 
     let moved = tellers.stop().await;
     until_equal(&daemon, &first, &bank, &["accounts", "filler"]).await;
@@ -100,21 +99,21 @@ async fn servers_commit_together_and_nothing_stays_prepared() {
     until_prepared(&daemon, &second, &[]).await;
     let position = "SELECT position FROM untorn.progress";
     assert_eq!(first.execute(position).await, second.execute(position).await);
-    // A scan finds a table where it is.
+    // A scan reads a table from the server that stores it.
     assert!(moved > 0 && seen > 0);
     assert_eq!(
         daemon.scan("public.legs", "latest", "csv").expect("a scan").lines().count(),
         second.execute("SELECT FROM legs").await.len()
     );
     assert!(daemon.terminate().success(), "{}", daemon.log());
-    // A table that stands on one server is not placed on another.
+    // A table that exists on one server cannot be reassigned to another.
     daemon.reconfigure(&sections.replace("public.legs", "public.filler"));
     daemon.start();
     bank[0].execute("INSERT INTO legs VALUES ('last', 0, 1)").await;
     until_stream(&daemon, "stopped", "is kept there already").await;
 }
 
-/// The sections that shard the bank's tables over two servers by hash, and notes by ranges.
+/// Returns the configuration sections that shard the bank's tables over two servers by hash, and `notes` by range.
 fn sharded(first: &Postgres, second: &Postgres, servers: &[Postgres]) -> String {
     format!(
         "{}[replica]\nkind = \"postgres\"\nmissing_tables = \"create\"\n\
@@ -128,8 +127,8 @@ fn sharded(first: &Postgres, second: &Postgres, servers: &[Postgres]) -> String 
     )
 }
 
-/// What both servers show at one position of the log, summed: accounts, money, transfers by half. `None` while they are apart.
-async fn together(sessions: &[tokio_postgres::Client; 2]) -> Option<[i64; 3]> {
+/// Returns the number of accounts, the total balance and the number of torn transfers, summed over both servers. Returns `None` unless both are at the same position of the transaction log.
+async fn combined_sums(sessions: &[tokio_postgres::Client; 2]) -> Option<[i64; 3]> {
     let sums =
         "SELECT position, (SELECT count(*) FROM accounts), (SELECT coalesce(sum(balance), 0)::int8 FROM accounts),
                        (SELECT count(*) FROM (SELECT FROM legs GROUP BY transfer HAVING count(*) <> max(of)) torn)
@@ -142,7 +141,7 @@ async fn together(sessions: &[tokio_postgres::Client; 2]) -> Option<[i64; 3]> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_table_over_two_servers_is_whole_whoever_is_killed() {
+async fn a_table_over_two_servers_is_never_torn_whichever_process_is_killed() {
     let (bank, first, second) = (bank(2, 200).await, Postgres::start_with(&[]).await, Postgres::start_with(&[]).await);
     bank[0]
         .execute(
@@ -155,29 +154,29 @@ async fn a_table_over_two_servers_is_whole_whoever_is_killed() {
     let both = [&first, &second];
     let sections = sharded(&first, &second, &bank);
     let mut daemon = Daemon::new(&sections.replace("[\"1000\"]", "[\"m\"]"));
-    let checked = daemon.configured(&["check", "--connect"]);
-    let said = String::from_utf8_lossy(&checked.stderr).into_owned();
-    assert!(said.contains("replica.sharded[1].from_keys: [\"m\"] are not all whole numbers"), "{said}");
+    let checked = daemon.config_command(&["check", "--connect"]);
+    let text = String::from_utf8_lossy(&checked.stderr).into_owned();
+    assert!(text.contains("replica.sharded[1].from_keys: [\"m\"] are not all whole numbers"), "{text}");
     daemon.reconfigure(&sections);
-    let checked = daemon.configured(&["check", "--connect"]);
+    let checked = daemon.config_command(&["check", "--connect"]);
     assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr));
     let tellers = Tellers::start(&bank, 2);
     daemon.start();
     daemon.until_ready().await;
 
     let sessions = [first.connect().await, second.connect().await];
-    let whole = [2 * ACCOUNTS, 2 * ACCOUNTS * BALANCE, 0];
+    let expected = [2 * ACCOUNTS, 2 * ACCOUNTS * BALANCE, 0];
     let (mut rng, mut seen, mut scans) = (SmallRng::seed_from_u64(6), 0, 0);
     for round in 0..8 {
         let until = Instant::now() + Duration::from_millis(rng.random_range(300..1500));
         while Instant::now() < until {
-            if let Some(sums) = together(&sessions).await {
-                assert_eq!(sums, whole, "a torn release");
+            if let Some(sums) = combined_sums(&sessions).await {
+                assert_eq!(sums, expected, "a torn release");
                 seen += 1;
             }
-            // Rows go from server to server, and their large values, which are not sent, with them.
-            let (by, way) = if round % 2 == 0 { ("+ 1000", "< 1000") } else { ("- 1000", ">= 1800") };
-            bank[0].execute(&format!("UPDATE notes SET id = id {by}, body = 'round {round}' WHERE id {way}")).await;
+            // Rows move between the servers, along with their large values, which the source does not send.
+            let (by, condition) = if round % 2 == 0 { ("+ 1000", "< 1000") } else { ("- 1000", ">= 1800") };
+            bank[0].execute(&format!("UPDATE notes SET id = id {by}, body = 'round {round}' WHERE id {condition}")).await;
         }
         scans += audit(&daemon, 2);
         daemon.kill();
@@ -200,46 +199,46 @@ async fn a_table_over_two_servers_is_whole_whoever_is_killed() {
     }
     assert_eq!(first.execute("SELECT count(*) FROM notes WHERE id < 1000").await, ["0"]);
     assert_eq!(second.execute("SELECT count(*) FROM notes WHERE id >= 1000").await, ["0"]);
-    let verified = daemon.ask(&["verify"]);
+    let verified = daemon.admin_command(&["verify"]);
     assert!(verified.status.success(), "{verified:?}");
 
-    // It is copied again at both, and emptied at both.
+    // The table is copied again, and later truncated, on both servers.
     first.execute("DELETE FROM notes WHERE id = 1100").await;
     second.execute("INSERT INTO notes VALUES (-1, 'nobody wrote this', NULL)").await;
-    assert!(!daemon.ask(&["verify", "--table", "public.notes"]).status.success());
-    let asked = daemon.ask(&["recopy", "--table", "public.notes"]);
-    assert!(asked.status.success(), "{asked:?}");
+    assert!(!daemon.admin_command(&["verify", "--table", "public.notes"]).status.success());
+    let output = daemon.admin_command(&["recopy", "--table", "public.notes"]);
+    assert!(output.status.success(), "{output:?}");
     until_equal_over(&daemon, &both, &bank[..1], &["notes"]).await;
-    // One server refuses a row: its transaction is skipped at both.
+    // One server rejects a row, and its transaction is skipped on both.
     second.execute("ALTER TABLE notes ADD CHECK (body <> 'bad')").await;
     bank[0]
         .execute("BEGIN; INSERT INTO notes VALUES (5000, 'good'); INSERT INTO notes VALUES (5, 'bad'); COMMIT")
         .await;
     until_stream(&daemon, "stopped", "row \"public\".\"notes\" (5)").await;
-    let status = daemon.ask(&["status"]);
-    let said = String::from_utf8_lossy(&status.stdout).into_owned();
-    let transaction = said.split("untorn skip ").nth(1).and_then(|rest| rest.split('`').next()).expect("the way on");
-    assert!(daemon.ask(&["skip", transaction]).status.success());
+    let status = daemon.admin_command(&["status"]);
+    let text = String::from_utf8_lossy(&status.stdout).into_owned();
+    let transaction = text.split("untorn skip ").nth(1).and_then(|rest| rest.split('`').next()).expect("the way on");
+    assert!(daemon.admin_command(&["skip", transaction]).status.success());
     bank[0].execute("DELETE FROM notes WHERE id IN (5, 5000)").await;
     until_equal_over(&daemon, &both, &bank[..1], &["notes"]).await;
     bank[0].execute("TRUNCATE notes; INSERT INTO notes VALUES (1, 'one'), (1001, 'two')").await;
     until_equal_over(&daemon, &both, &bank[..1], &["notes"]).await;
     assert_eq!(second.execute("SELECT id FROM notes").await, ["1"]);
 
-    // Each server says up to where the source servers are shown.
+    // Each replica server records the source positions up to which changes are visible.
     let written = bank[0].execute("SELECT pg_current_wal_insert_lsn()").await.remove(0);
     bank[0].execute("INSERT INTO notes VALUES (2, 'last')").await;
     until_equal_over(&daemon, &both, &bank[..1], &["notes"]).await;
     let now = bank[0].execute("SELECT pg_current_wal_insert_lsn()").await.remove(0);
     for server in both {
-        let shown =
+        let in_range =
             format!("SELECT (streams->>'shard-a')::pg_lsn > '{written}' AND (streams->>'shard-a')::pg_lsn <= '{now}'");
         let both_there = "AND streams ? 'shard-b' FROM untorn.progress";
-        assert_eq!(server.execute(&format!("{shown} {both_there}")).await, ["t"]);
+        assert_eq!(server.execute(&format!("{in_range} {both_there}")).await, ["t"]);
     }
     assert!(daemon.terminate().success(), "{}", daemon.log());
 
-    // Rows are not looked for elsewhere than they are.
+    // A changed sharding is refused, because rows would be looked up on the wrong server.
     daemon.reconfigure(&sections.replace("[\"first\", \"second\"]", "[\"second\", \"first\"]"));
     daemon.start();
     bank[0].execute("UPDATE accounts SET balance = balance WHERE id = 1").await;

@@ -1,31 +1,30 @@
-//! A replica's tables as people set them up: parents and children, triggers and rules that fire, names that SQL has a use for, types
-//! that live elsewhere. Each holds what the source's holds, and sees each change once.
+//! Replica tables in real-world setups: inheritance, triggers and rules that fire, names that have a meaning in SQL, types in other schemas. Each table must equal its source, and see each change once.
 
 use crate::replica_postgres::into;
-use crate::support::daemon::{Daemon, PATIENCE};
+use crate::support::daemon::{Daemon, WAIT_TIMEOUT};
 use crate::support::postgres::{Postgres, execute};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
-/// Waits until a query answers this at the replica.
-async fn until_holds(daemon: &Daemon, replica: &Postgres, query: &str, wanted: &[&str]) {
+/// Waits until `query` returns `expected` at the replica.
+async fn until_returns(daemon: &Daemon, replica: &Postgres, query: &str, expected: &[&str]) {
     let session = replica.connect().await;
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
-        let held = execute(&session, query).await;
-        if held == wanted {
+        let actual = execute(&session, query).await;
+        if actual == expected {
             return;
         }
         let status = daemon.status().unwrap_or_default();
-        assert!(Instant::now() < deadline, "{query}:\n{held:?}\n{wanted:?}\n{status}\n{}", daemon.log());
+        assert!(Instant::now() < deadline, "{query}:\n{actual:?}\n{expected:?}\n{status}\n{}", daemon.log());
         sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// Waits until a query answers the same at both.
+/// Waits until `query` returns the same at the replica as at the source.
 async fn until_same(daemon: &Daemon, replica: &Postgres, source: &Postgres, query: &str) {
-    let wanted = source.execute(query).await;
-    until_holds(daemon, replica, query, &wanted.iter().map(String::as_str).collect::<Vec<_>>()).await;
+    let expected = source.execute(query).await;
+    until_returns(daemon, replica, query, &expected.iter().map(String::as_str).collect::<Vec<_>>()).await;
 }
 
 const TABLES: &str = "
@@ -80,8 +79,8 @@ async fn a_table_has_its_own_rows_whatever_it_is_called_and_made_of() {
     }
     let scanned = daemon.scan("public.cities", "safe", "csv").unwrap();
     assert_eq!(scanned.lines().count(), 0, "a parent's rows are not its children's: {scanned}");
-    let asked = daemon.ask(&["recopy", "--table", "public.cities"]);
-    assert!(asked.status.success(), "{asked:?}");
+    let output = daemon.admin_command(&["recopy", "--table", "public.cities"]);
+    assert!(output.status.success(), "{output:?}");
     source.execute("INSERT INTO cities VALUES (7, 'Brno')").await;
     daemon.until_ready().await;
     until_same(&daemon, &replica, source, all).await;
@@ -118,7 +117,7 @@ async fn triggers_that_fire_see_each_change_once_and_in_order() {
     daemon.start();
     daemon.until_ready().await;
     let seen = "SELECT op, id, email FROM seen ORDER BY n";
-    until_holds(&daemon, &replica, seen, &["INSERT|1|old*"]).await;
+    until_returns(&daemon, &replica, seen, &["INSERT|1|old*"]).await;
     replica.execute("TRUNCATE seen").await;
     source
         .execute(
@@ -127,7 +126,7 @@ async fn triggers_that_fire_see_each_change_once_and_in_order() {
              UPDATE people SET email = email || id; DELETE FROM people WHERE id = 2",
         )
         .await;
-    let wanted = [
+    let expected = [
         "UPDATE|1|a*",
         "INSERT|3|c*",
         "INSERT|2|b*",
@@ -139,9 +138,8 @@ async fn triggers_that_fire_see_each_change_once_and_in_order() {
         "UPDATE|3|e3*",
         "DELETE|2|NULL",
     ];
-    until_holds(&daemon, &replica, seen, &wanted).await;
-    // What a trigger leaves out is not missed, not even where a large value of it is not sent again; and a row that gets another
-    // key keeps what is unique.
+    until_returns(&daemon, &replica, seen, &expected).await;
+    // A row that a trigger suppresses is not treated as missing, even if its large value is not sent again. A row whose key changes retains its unique value.
     source
         .execute(
             "INSERT INTO people SELECT n, 'x' || n, repeat('x', 9000) FROM generate_series(1000, 1002) n;
@@ -151,10 +149,10 @@ async fn triggers_that_fire_see_each_change_once_and_in_order() {
         )
         .await;
     let rows = "SELECT id, email, length(body) FROM people ORDER BY id";
-    until_holds(&daemon, &replica, rows, &["3|e3*|NULL", "6|six*|9000", "7|a1*|1"]).await;
-    // One that begins to fire while it runs.
+    until_returns(&daemon, &replica, rows, &["3|e3*|NULL", "6|six*|9000", "7|a1*|1"]).await;
+    // A trigger that is enabled while the daemon is running.
     source.execute("INSERT INTO later VALUES (1, 'a'), (2, 'a')").await;
-    until_holds(&daemon, &replica, "SELECT email FROM later", &["a", "a"]).await;
+    until_returns(&daemon, &replica, "SELECT email FROM later", &["a", "a"]).await;
     replica
         .execute(
             "CREATE TRIGGER mask BEFORE INSERT OR UPDATE ON later FOR EACH ROW EXECUTE FUNCTION mask();
@@ -163,7 +161,7 @@ async fn triggers_that_fire_see_each_change_once_and_in_order() {
         .await;
     sleep(Duration::from_secs(3)).await;
     source.execute("UPDATE later SET email = 'b' WHERE id = 1").await;
-    until_holds(&daemon, &replica, "SELECT email FROM later ORDER BY id", &["b*", "a"]).await;
+    until_returns(&daemon, &replica, "SELECT email FROM later ORDER BY id", &["b*", "a"]).await;
     assert!(daemon.terminate().success(), "{}", daemon.log());
 }
 
@@ -187,14 +185,14 @@ async fn a_schema_with_a_dot_an_unlogged_table_and_a_label_that_is_missing() {
     assert!(config.contains("secret"), "{config}");
     let mut daemon = Daemon::new(&config);
     let check = || {
-        let checked = daemon.configured(&["check", "--connect"]);
+        let checked = daemon.config_command(&["check", "--connect"]);
         (checked.status.success(), String::from_utf8_lossy(&checked.stderr).into_owned())
     };
-    let (is_right, said) = check();
-    assert!(is_right && said.contains("visits\" is UNLOGGED") && !said.contains("ALTER TYPE"), "{said}");
+    let (is_success, stderr) = check();
+    assert!(is_success && stderr.contains("visits\" is UNLOGGED") && !stderr.contains("ALTER TYPE"), "{stderr}");
     source.execute("ALTER TYPE mood ADD VALUE 'so so' BEFORE 'bad'").await;
-    let (is_right, said) = check();
-    assert!(is_right && said.contains("ALTER TYPE public.mood ADD VALUE 'so so' AFTER 'ok';"), "{said}");
+    let (is_success, stderr) = check();
+    assert!(is_success && stderr.contains("ALTER TYPE public.mood ADD VALUE 'so so' AFTER 'ok';"), "{stderr}");
     daemon.start();
     daemon.until_ready().await;
     let all = "SELECT 'dot', id::text FROM \"my.app\".t UNION ALL SELECT 'none', id::text FROM my.\"app.t\"
@@ -202,27 +200,27 @@ async fn a_schema_with_a_dot_an_unlogged_table_and_a_label_that_is_missing() {
     until_same(&daemon, &replica, source, all).await;
     for name in ["\"my.app\".t", "my.app.t"] {
         let scanned = daemon.scan(name, "safe", "csv").unwrap();
-        // The table that is called so comes first.
+        // The table with exactly this name takes precedence.
         assert_eq!(scanned.lines().last(), Some(if name.starts_with('"') { "1" } else { "2" }));
     }
-    let verified = daemon.ask(&["verify", "--table", "\"my.app\".t"]);
+    let verified = daemon.admin_command(&["verify", "--table", "\"my.app\".t"]);
     assert!(verified.status.success(), "{verified:?}");
-    // Its server comes back without the rows of what is not logged, and a row that is changed has a large value that does not come again.
+    // The server recovers without the unlogged table's rows, and a changed row has a large value that is not sent again.
     replica.kill();
     replica.start_server().await;
     source.execute("UPDATE visits SET id = 1000 WHERE id = 1; UPDATE visits SET id = id WHERE id = 2").await;
     until_same(&daemon, &replica, source, all).await;
     daemon.until_ready().await;
-    // Also where nothing is written to it.
+    // The loss is also noticed if nothing is written to the table.
     replica.kill();
     replica.start_server().await;
     until_same(&daemon, &replica, source, all).await;
     source.execute("INSERT INTO moods VALUES (1, 'so so')").await;
     let refused = daemon.until_status("a label is missing", |status| status["streams"][0]["state"] == "stopped").await;
     let cause = refused["streams"][0]["cause"].as_str().unwrap();
-    let mend = "ALTER TYPE public.mood ADD VALUE 'so so';";
-    assert!(cause.contains(mend), "{cause}");
-    replica.execute(mend).await;
+    let remedy = "ALTER TYPE public.mood ADD VALUE 'so so';";
+    assert!(cause.contains(remedy), "{cause}");
+    replica.execute(remedy).await;
     until_same(&daemon, &replica, source, all).await;
     assert!(daemon.terminate().success(), "{}", daemon.log());
 }

@@ -1,4 +1,4 @@
-//! Values reach a PostgreSQL replica in its own binary form, where that can be told from their text: each must be what it was.
+//! Values are sent to a PostgreSQL replica in binary format where that can be derived from their text. Each must arrive unchanged.
 
 use crate::replica_postgres::{into, until_equal};
 use crate::support::daemon::Daemon;
@@ -11,7 +11,7 @@ const TABLE: &str = "CREATE TYPE mood AS ENUM ('good', 'bad'); CREATE DOMAIN sha
     CREATE TABLE told (LIKE v INCLUDING ALL); ALTER TABLE told DROP i, DROP many, DROP m, DROP sh;
     CREATE TABLE altered (id int4 PRIMARY KEY, n int8)";
 
-/// The rows' columns by their number, so that each update changes all of them.
+/// Returns a row's column values as expressions of the number `n`, so that an update changes all of them.
 fn values(n: &str) -> String {
     format!(
         "{n} % 3 = 0, ({n} * 257 % 65536 - 32768)::int2, {n} * -9007199254740993, ({n} / 3.0)::float4, exp({n}::float8 - 150),
@@ -32,7 +32,7 @@ async fn values_of_every_type_arrive_as_they_are() {
     let mut daemon = Daemon::new(&into(&replica, &servers, ""));
     daemon.start();
     daemon.until_ready().await;
-    // New rows, and then rows that are there: they go different ways.
+    // New rows first, then existing rows: they take different code paths.
     source.execute(&format!("INSERT INTO v SELECT n, {} FROM generate_series(1, 300) n", values("n"))).await;
     until_equal(&daemon, &replica, &servers, &["v"]).await;
     let columns = "b, s, l, f, d, n, p, u, x, j, jb, day, at, tz, t, vc, c, i, many, m, sh";
@@ -41,7 +41,7 @@ async fn values_of_every_type_arrive_as_they_are() {
     let columns = columns.strip_suffix(", i, many, m, sh").unwrap();
     source.execute(&format!("INSERT INTO told SELECT id, {columns} FROM v")).await;
     until_equal(&daemon, &replica, &servers, &["told"]).await;
-    // What has no number goes as its text, with the rest of its column.
+    // A non-finite value is sent as text, along with the rest of its column.
     source
         .execute(
             "UPDATE v SET f = '-Infinity', d = 'NaN', n = 'NaN', day = 'infinity', at = '-infinity', tz = '0044-03-15 12:00Z BC', x = ''
@@ -59,7 +59,7 @@ async fn values_of_every_type_arrive_as_they_are() {
     replica.execute("ALTER TABLE altered ALTER n TYPE float8").await;
     source.execute("INSERT INTO altered SELECT n, n FROM generate_series(101, 200) n").await;
     until_equal(&daemon, &replica, &servers, &["altered"]).await;
-    // Rows that are there are tried as new ones, too.
+    // Existing rows are also tried as inserts, so duplicate key errors are expected.
     let log = replica.log();
     let refused: Vec<&str> =
         log.lines().filter(|line| line.contains("ERROR:") && !line.contains("duplicate key")).collect();

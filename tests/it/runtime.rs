@@ -1,5 +1,4 @@
-//! The applier over logs and tablets in memory and a scripted source: whatever happens to it, readers see whole
-//! transactions, and in the end everything is there once.
+//! The applier with in-memory transaction logs and tablets and a scripted source. Whatever happens to it, readers see transactions atomically, and in the end everything is present exactly once.
 
 use crate::script::{Script, ScriptedSource, TABLE};
 use rand::rngs::SmallRng;
@@ -10,7 +9,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use untorn::admin::Inspect;
-use untorn::admin::inspected::Inspected;
+use untorn::admin::inspected::InspectedApplier;
 use untorn::applier::leader::StreamState;
 use untorn::applier::{Applier, Components, CopyOptions, ExitReason, Leadership, NamedTablet, Reader, Tablets};
 use untorn::coordinator::{Coordinator, ReadPoint, Settings, Wait};
@@ -25,10 +24,10 @@ use untorn::tablet::store::{Store, StoreBatch};
 use untorn::tablet::{TabletError, TabletLeader, VersionedRow};
 use untorn::txn_log::{FaultRates, MemoryLog, TransactionLog, Unreliable};
 
-/// How long anything may take before a test gives up: no property, only a bound.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+/// How long a test waits for anything. This only guards against a hang.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What outlives an applier: the log, the tablets' stores, the source.
+/// The state that outlives an applier: the transaction log, the tablets' stores and the source.
 pub struct World {
     pub log: MemoryLog,
     stores: Vec<MemoryStore>,
@@ -52,7 +51,7 @@ impl World {
         self
     }
 
-    /// The tablets' processes, over what their stores hold.
+    /// Starts a tablet engine on each store, and returns the engines and their worker threads.
     pub fn engines(&self) -> (Vec<Arc<dyn TabletLeader>>, Vec<JoinHandle<()>>) {
         let mut threads = Vec::new();
         let options = TabletOptions { keep_age: None, ..TabletOptions::default() };
@@ -64,7 +63,7 @@ impl World {
         (engines.collect(), threads)
     }
 
-    /// The same by name.
+    /// Like `engines`, but returns the engines as named tablets.
     pub fn tablets(&self) -> (Tablets, Vec<JoinHandle<()>>) {
         let (engines, threads) = self.engines();
         (Self::named(engines), threads)
@@ -81,7 +80,7 @@ impl World {
 
     pub fn components(&self, log: Box<dyn TransactionLog>, tablets: Tablets) -> Components {
         Components {
-            leadership: Leadership::Here { log, settings: Settings::default() },
+            leadership: Leadership::Local { log, settings: Settings::default() },
             tablets,
             sources: self.sources.iter().map(|source| Arc::clone(source) as Arc<dyn Source>).collect(),
             pull: None,
@@ -115,23 +114,22 @@ async fn scan(reader: &Reader, at: ReadPoint, history: bool) -> Result<Vec<Versi
     Ok(rows)
 }
 
-/// `latest` promises no order, but whole transactions: where one write of a transaction is seen, no key that it wrote
-/// shows anything older.
+/// Describes a torn read, if `rows` is one. `latest` promises no order, but is atomic: if one write of a transaction is visible, no key that it wrote has an older version.
 fn torn(rows: &[VersionedRow], at: ReadPoint, script: &Script) -> Option<String> {
     let account = |row: &VersionedRow| *balances(std::slice::from_ref(row)).keys().next().unwrap();
     let seen: BTreeMap<usize, HybridTime> = rows.iter().map(|row| (account(row), row.time)).collect();
     for (account, time) in &seen {
         for other in &script.writes[time] {
-            let shown = seen.get(other).copied().unwrap_or(HybridTime::MIN);
-            if shown < *time {
-                return Some(format!("at {at:?} account {account} shows {time:?}, account {other} {shown:?}"));
+            let visible_time = seen.get(other).copied().unwrap_or(HybridTime::MIN);
+            if visible_time < *time {
+                return Some(format!("at {at:?} account {account} shows {time:?}, account {other} {visible_time:?}"));
             }
         }
     }
     None
 }
 
-/// Reads again and again, and holds every read against the source's history.
+/// Reads continuously, and checks every read against the source's history.
 async fn audit(reader: Reader, script: Arc<Script>) {
     loop {
         if let Ok(at) = reader.latest()
@@ -148,19 +146,19 @@ async fn audit(reader: Reader, script: Arc<Script>) {
     }
 }
 
-async fn reached(applier: &Applier, time: HybridTime) {
-    let mut shown = applier.reader().unwrap().shown();
-    let reached = shown.wait_for(|shown| shown.safe.is_some_and(|safe| safe.time >= time));
-    if timeout(PATIENCE, reached).await.is_err() {
+async fn until_safe_time(applier: &Applier, time: HybridTime) {
+    let mut read_points = applier.reader().unwrap().read_state();
+    let reached = read_points.wait_for(|shown| shown.safe.is_some_and(|safe| safe.time >= time));
+    if timeout(TIMEOUT, reached).await.is_err() {
         let oldest = applier.inspector().query(|machine, _| machine.oldest_waiting()).await.unwrap();
-        let status = Inspected::new(applier.inspector(), false).status().await;
+        let status = InspectedApplier::new(applier.inspector(), false).status().await;
         panic!("safe time does not get to {time}:\n{status}\n{oldest:#?}");
     }
 }
 
-/// Everything has arrived, exactly once.
+/// Asserts that everything has arrived exactly once.
 pub async fn assert_complete(applier: &Applier, script: &Script) {
-    reached(applier, script.end()).await;
+    until_safe_time(applier, script.end()).await;
     let reader = &applier.reader().unwrap();
     let at = reader.safe().unwrap();
     assert_eq!(balances(&scan(reader, at, false).await.unwrap()), script.at(script.end()));
@@ -172,38 +170,38 @@ pub async fn assert_complete(applier: &Applier, script: &Script) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn everything_arrives_whole_and_a_drain_leaves_nothing_behind() {
+async fn everything_arrives_atomically_and_a_drain_leaves_nothing_behind() {
     let world = World::new(3, 2, 400, 7);
     let (tablets, threads) = world.tablets();
     let applier = Applier::start(world.components(Box::new(world.log.clone()), tablets)).await.unwrap();
     let reader = applier.reader().unwrap();
     let auditor = tokio::spawn(audit(reader.clone(), Arc::clone(&world.script)));
     for _ in 0..200 {
-        world.sources.iter().enumerate().for_each(|(place, source)| source.go_on(3 + 2 * place));
+        world.sources.iter().enumerate().for_each(|(index, source)| source.advance(3 + 2 * index));
         sleep(Duration::from_millis(1)).await;
     }
     world.finish();
     assert_complete(&applier, &world.script).await;
     auditor.abort();
     assert!(auditor.await.unwrap_err().is_cancelled(), "the auditor found something");
-    assert_eq!(timeout(PATIENCE, applier.drain()).await.unwrap(), ExitReason::Drained);
+    assert_eq!(timeout(TIMEOUT, applier.drain()).await.unwrap(), ExitReason::Drained);
     drop(reader);
     for thread in threads {
         thread.join().unwrap();
     }
 }
 
-/// One life of an applier, ended after a while as a crash ends it: its tasks are gone at once, its stores are not.
-fn life(world: &World, faults: FaultRates, seed: u64, lasts: Duration) {
+/// Runs an applier for `duration` and then simulates a crash: its tasks are dropped at once, but its stores survive.
+fn run_and_crash(world: &World, faults: FaultRates, seed: u64, duration: Duration) {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let (tablets, threads) = world.tablets();
     runtime.block_on(async {
         let log = Unreliable::new(world.log.clone(), faults, seed);
         let starting = Applier::start(world.components(Box::new(log), tablets));
-        // The end may come while it still recovers.
-        let Ok(Ok(applier)) = timeout(lasts, starting).await else { return };
+        // The crash may happen during recovery.
+        let Ok(Ok(applier)) = timeout(duration, starting).await else { return };
         let auditor = tokio::spawn(audit(applier.reader().unwrap(), Arc::clone(&world.script)));
-        sleep(lasts).await;
+        sleep(duration).await;
         assert!(!auditor.is_finished(), "the auditor found something");
         auditor.abort();
     });
@@ -218,9 +216,9 @@ fn crash_again_and_again(faults: FaultRates, seed: u64) {
     let mut rng = SmallRng::seed_from_u64(seed);
     for round in 0..25 {
         for source in &world.sources {
-            source.go_on(rng.random_range(0..60));
+            source.advance(rng.random_range(0..60));
         }
-        life(&world, faults, seed << 8 | round, Duration::from_millis(rng.random_range(1..30)));
+        run_and_crash(&world, faults, seed << 8 | round, Duration::from_millis(rng.random_range(1..30)));
     }
     world.finish();
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -239,22 +237,22 @@ fn crashes_lose_nothing_and_repeat_nothing() {
 }
 
 #[test]
-fn crashes_behind_a_log_that_loses_answers_lose_nothing() {
+fn crashes_with_a_log_that_loses_responses_lose_nothing() {
     for seed in 11..=12 {
-        crash_again_and_again(FaultRates { lost_request: 0.1, lost_answer: 0.1, late: 0.05 }, seed);
+        crash_again_and_again(FaultRates { lost_request: 0.1, lost_response: 0.1, late: 0.05 }, seed);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stopped_stream_says_why_and_the_others_go_on() {
+async fn a_stopped_stream_reports_why_and_the_others_continue() {
     let world = World::new(2, 2, 200, 3);
     let (tablets, _threads) = world.tablets();
     world.sources[1].damaged.store(true, std::sync::atomic::Ordering::SeqCst);
     world.finish();
     let applier = Applier::start(world.components(Box::new(world.log.clone()), tablets)).await.unwrap();
     let last = world.sources[0].clone();
-    timeout(PATIENCE, async {
-        while last.acknowledged.lock().unwrap().index < last.happened.load(std::sync::atomic::Ordering::SeqCst) as u64 {
+    timeout(TIMEOUT, async {
+        while last.acknowledged.lock().unwrap().index < last.available.load(std::sync::atomic::Ordering::SeqCst) as u64 {
             sleep(Duration::from_millis(5)).await;
         }
     })
@@ -262,7 +260,7 @@ async fn a_stopped_stream_says_why_and_the_others_go_on() {
     .expect("the stream that is well does not go on");
     let state = |stream: usize| applier.inspector().progress(&crate::script::name(stream)).unwrap().state;
     let stopped = StreamState::Stopped { cause: Problem::new(Kind::SourceError, "record 7 cannot be decoded") };
-    timeout(PATIENCE, async {
+    timeout(TIMEOUT, async {
         while state(1) != stopped {
             sleep(Duration::from_millis(5)).await;
         }
@@ -271,7 +269,7 @@ async fn a_stopped_stream_says_why_and_the_others_go_on() {
     .expect("the damaged stream does not stop by name");
     assert_eq!(state(0), StreamState::Running);
 
-    // It is opened again, and stops as before: whoever waits for it is told the same.
+    // The stream is reopened and stops as before. Transactions that wait for it report the same cause.
     let inspector = applier.inspector();
     let puller_and_wait = async || {
         let waits = |machine: &Coordinator| machine.oldest_waiting().and_then(|oldest| oldest.waits_for);
@@ -279,7 +277,7 @@ async fn a_stopped_stream_says_why_and_the_others_go_on() {
     };
     let (first, _) = puller_and_wait().await;
     assert_eq!(inspector.retry().await.streams, [crate::script::name(1)]);
-    timeout(PATIENCE, async {
+    timeout(TIMEOUT, async {
         while !matches!(puller_and_wait().await, (puller, Some(Wait::StoppedStream(_))) if puller > first) {
             sleep(Duration::from_millis(5)).await;
         }
@@ -288,47 +286,47 @@ async fn a_stopped_stream_says_why_and_the_others_go_on() {
     .expect("a stream that stops once more for the same cause counts as running");
 }
 
-/// What a tablet is told no decision for, when something else than before is in its store after a restart.
-async fn held_with(changed: StoreBatch) -> String {
+/// Applies `changed` to a tablet's store between two runs, and returns the reason why the tablet then gets no decisions.
+async fn hold_cause_after(changed: StoreBatch) -> String {
     let world = World::new(2, 2, 200, 9);
     let (tablets, _threads) = world.tablets();
     world.finish();
     let applier = Applier::start(world.components(Box::new(world.log.clone()), tablets)).await.unwrap();
     assert_complete(&applier, &world.script).await;
-    assert_eq!(timeout(PATIENCE, applier.drain()).await.unwrap(), ExitReason::Drained);
+    assert_eq!(timeout(TIMEOUT, applier.drain()).await.unwrap(), ExitReason::Drained);
     world.stores[0].write(changed).unwrap();
 
     let (tablets, _threads) = world.tablets();
     let applier = Applier::start(world.components(Box::new(world.log.clone()), tablets)).await.unwrap();
-    let held = async {
+    let first_hold = async {
         loop {
-            if let Some(hold) = applier.inspector().holds().pop() {
+            if let Some(hold) = applier.inspector().apply_failures().pop() {
                 return hold;
             }
             sleep(Duration::from_millis(5)).await;
         }
     };
-    let hold = timeout(PATIENCE, held).await.expect("it is told decisions");
+    let hold = timeout(TIMEOUT, first_hold).await.expect("it is told decisions");
     assert!(hold.stopped && hold.tablet == "replica-0", "{hold:?}");
     hold.cause.to_string()
 }
 
-/// It comes back from an older copy of its folder, which knows as much of the log.
+/// The tablet is restored from an older copy of its directory that has the same position in the transaction log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_tablet_that_lost_what_it_had_stored_is_told_no_decision() {
+async fn a_tablet_that_lost_what_it_had_stored_gets_no_decision() {
     let mut older = StoreBatch::default();
-    older.delete(KeyKind::Mark.space(), keys::mark(SourceTabletId(1)));
-    let cause = held_with(older).await;
+    older.delete(KeyKind::Watermark.space(), keys::watermark(SourceTabletId(1)));
+    let cause = hold_cause_after(older).await;
     assert!(cause.contains("lost acknowledged writes"), "{cause}");
 }
 
-/// The log comes back from an older copy, and the tablets have what it decided after that.
+/// The transaction log is restored from an older copy, while the tablets have its later decisions.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_tablet_that_is_ahead_of_the_log_is_told_no_decision() {
+async fn a_tablet_that_is_ahead_of_the_log_gets_no_decision() {
     let mut newer = StoreBatch::default();
-    let heard = AppliedThrough { position: LogPosition(1 << 40), safe_time: HybridTime::MIN };
-    newer.put(KeyKind::Applied.space(), KeyKind::Applied.only(), encode(&heard).unwrap());
-    let cause = held_with(newer).await;
+    let applied = AppliedThrough { position: LogPosition(1 << 40), safe_time: HybridTime::MIN };
+    newer.put(KeyKind::Applied.space(), KeyKind::Applied.single_key(), encode(&applied).unwrap());
+    let cause = hold_cause_after(newer).await;
     assert!(cause.contains("it is an older copy"), "{cause}");
 }
 
@@ -337,10 +335,10 @@ async fn a_second_owner_ends_the_first() {
     let world = World::new(2, 2, 200, 5);
     let (tablets, _threads) = world.tablets();
     let mut first = Applier::start(world.components(Box::new(world.log.clone()), tablets.clone())).await.unwrap();
-    world.sources.iter().for_each(|source| source.go_on(100));
+    world.sources.iter().for_each(|source| source.advance(100));
     let second = Applier::start(world.components(Box::new(world.log.clone()), tablets)).await.unwrap();
     world.finish();
-    assert!(matches!(timeout(PATIENCE, first.wait()).await.unwrap(), ExitReason::Fenced(_)));
+    assert!(matches!(timeout(TIMEOUT, first.wait()).await.unwrap(), ExitReason::Fenced(_)));
     assert_complete(&second, &world.script).await;
 }
 
@@ -350,12 +348,12 @@ async fn without_the_gate_the_same_reads_are_torn() {
     let (tablets, _threads) = world.tablets();
     let mut components = world.components(Box::new(world.log.clone()), tablets);
     let settings = Settings { gate: false, ..Settings::default() };
-    components.leadership = Leadership::Here { log: Box::new(world.log.clone()), settings };
+    components.leadership = Leadership::Local { log: Box::new(world.log.clone()), settings };
     let applier = Applier::start(components).await.unwrap();
     let reader = applier.reader().unwrap();
     // One stream lags far behind the other.
     world.sources[0].finish();
-    world.sources[1].go_on(20);
+    world.sources[1].advance(20);
     let found = async {
         loop {
             if let Ok(at) = reader.latest()
@@ -367,5 +365,5 @@ async fn without_the_gate_the_same_reads_are_torn() {
             sleep(Duration::from_millis(2)).await;
         }
     };
-    timeout(PATIENCE, found).await.expect("the reads that the tests rely on see nothing");
+    timeout(TIMEOUT, found).await.expect("the reads that the tests rely on see nothing");
 }

@@ -1,5 +1,4 @@
-//! A scripted source with a common clock: transfers between accounts, spread over source tablets, cut into batches and
-//! delayed at random, with aborted transactions among them. Its history is known, so what a replica must show is exact.
+//! A scripted source with a common clock. It produces transfers between accounts on several source tablets, randomly batched and delayed, including aborted transactions. Its history is known, so the replica's expected contents are exact.
 
 use async_trait::async_trait;
 use rand::rngs::SmallRng;
@@ -12,7 +11,7 @@ use untorn::record::{
     Cell, Column, HybridTime, Involved, InvolvedTablet, Key, OpId, Record, Row, SourceBatch, SourceTransactionId,
     TableSchema, Write, WriteOp,
 };
-use untorn::source::{Catalog, Keeper, NewSlot, Probe, Resume, Source, SourceError, Stream, StreamEvent};
+use untorn::source::{Catalog, ConnectionTask, NewSlot, Probe, Resume, Source, SourceError, Stream, StreamEvent};
 
 /// The table that every transfer writes to.
 pub const TABLE: &str = "public.accounts";
@@ -20,9 +19,9 @@ const ACCOUNTS: usize = 24;
 /// The transaction that never ends.
 pub const ORPHAN: u64 = 9_999_999;
 
-/// What one record of a script says; tables are named, because numbers come from the log.
+/// The content of one scripted record. It has no table ID, because the transaction log assigns those.
 #[derive(Clone)]
-enum Said {
+enum RecordKind {
     Put { account: usize, balance: i64 },
     Applying { records: u64 },
     Commit { time: HybridTime, involved: Vec<(usize, u64)> },
@@ -34,10 +33,10 @@ enum Said {
 #[derive(Clone)]
 struct Scripted {
     transaction: u64,
-    said: Said,
+    kind: RecordKind,
 }
 
-/// The source universe: every record of every stream, and the model after every commit.
+/// The complete source: every record of every stream, and the expected state after every commit.
 pub struct Script {
     streams: Vec<Vec<Scripted>>,
     /// Balances after each commit, by commit time.
@@ -49,11 +48,11 @@ pub struct Script {
     seed: u64,
 }
 
-/// A transaction that the generator has begun.
+/// A transaction that the generator has started.
 struct Open {
     id: u64,
-    /// Records that each stream still has to carry, last one first.
-    rest: BTreeMap<usize, Vec<Said>>,
+    /// The records that each stream has yet to carry, in reverse order.
+    rest: BTreeMap<usize, Vec<RecordKind>>,
     writes: Vec<(usize, i64)>,
     counts: BTreeMap<usize, u64>,
     aborts: bool,
@@ -61,7 +60,7 @@ struct Open {
 }
 
 impl Script {
-    /// `transactions` transfers over this many source tablets.
+    /// Generates `transactions` transfers across `streams` source tablets.
     pub fn generate(streams: usize, transactions: u64, seed: u64) -> Self {
         let mut rng = SmallRng::seed_from_u64(seed);
         let mut script = Self {
@@ -96,16 +95,16 @@ impl Script {
                 }
                 continue;
             }
-            let Some(place) = (!open.is_empty()).then(|| rng.random_range(0..open.len())) else { continue };
-            let transaction = &mut open[place];
-            // The source commits at some moment; the streams carry what they carry before and after it.
+            let Some(index) = (!open.is_empty()).then(|| rng.random_range(0..open.len())) else { continue };
+            let transaction = &mut open[index];
+            // The source commits at a random point. The streams may carry the transaction's records before or after it.
             if transaction.time.is_none() && rng.random_bool(0.3) {
                 clock += rng.random_range(1..50);
                 let time = HybridTime::from_micros(clock);
                 transaction.time = Some(time);
                 let home = *transaction.counts.keys().next().unwrap();
-                let said = if transaction.aborts {
-                    Said::Aborted
+                let kind = if transaction.aborts {
+                    RecordKind::Aborted
                 } else {
                     for (account, balance) in &transaction.writes {
                         balances.insert(*account, *balance);
@@ -113,60 +112,60 @@ impl Script {
                     }
                     script.writes.insert(time, transaction.writes.iter().map(|(account, _)| *account).collect());
                     script.model.insert(time, balances.clone());
-                    Said::Commit { time, involved: transaction.counts.clone().into_iter().collect() }
+                    RecordKind::Commit { time, involved: transaction.counts.clone().into_iter().collect() }
                 };
-                script.streams[home].push(Scripted { transaction: transaction.id, said });
+                script.streams[home].push(Scripted { transaction: transaction.id, kind });
             } else if let Some(&stream) = {
                 let streams: Vec<_> = transaction.rest.keys().collect();
                 streams.get(rng.random_range(0..streams.len().max(1))).copied()
             } {
                 let rest = transaction.rest.get_mut(&stream).unwrap();
-                let said = rest.pop().unwrap();
+                let kind = rest.pop().unwrap();
                 if rest.is_empty() {
                     transaction.rest.remove(&stream);
                 }
-                script.streams[stream].push(Scripted { transaction: transaction.id, said });
+                script.streams[stream].push(Scripted { transaction: transaction.id, kind });
             }
-            let transaction = &open[place];
+            let transaction = &open[index];
             if transaction.rest.is_empty() && transaction.time.is_some() {
-                open.remove(place);
+                open.remove(index);
             }
-            // Safe time: below every commit of which a stream still has something to carry.
+            // Safe time must be before every commit for which a stream still has records to carry.
             let safe =
                 open.iter().filter_map(|o| o.time).min().map_or(HybridTime::from_micros(clock), HybridTime::previous);
             let stream = rng.random_range(0..streams);
-            script.streams[stream].push(Scripted { transaction: 0, said: Said::SafeTime(safe) });
+            script.streams[stream].push(Scripted { transaction: 0, kind: RecordKind::SafeTime(safe) });
         }
         for stream in &mut script.streams {
-            let said = Said::SafeTime(HybridTime::from_micros(clock));
-            stream.push(Scripted { transaction: 0, said });
+            let kind = RecordKind::SafeTime(HybridTime::from_micros(clock));
+            stream.push(Scripted { transaction: 0, kind });
         }
         script
     }
 
-    /// A transaction that writes in every stream and never ends.
+    /// Adds a transaction that writes in every stream and never ends.
     pub fn add_orphan(&mut self) {
         for account in 0..self.streams.len() {
-            let said = Said::Put { account, balance: -1 };
-            self.streams[account].push(Scripted { transaction: ORPHAN, said });
+            let kind = RecordKind::Put { account, balance: -1 };
+            self.streams[account].push(Scripted { transaction: ORPHAN, kind });
         }
     }
 
     fn begin(&mut self, id: u64, writes: Vec<(usize, i64)>, aborts: bool) -> Open {
-        let mut rest: BTreeMap<usize, Vec<Said>> = BTreeMap::new();
+        let mut rest: BTreeMap<usize, Vec<RecordKind>> = BTreeMap::new();
         let mut counts: BTreeMap<usize, u64> = BTreeMap::new();
         for (account, balance) in &writes {
             let stream = account % self.streams.len();
             *counts.entry(stream).or_default() += 1;
-            rest.entry(stream).or_default().push(Said::Put { account: *account, balance: *balance });
+            rest.entry(stream).or_default().push(RecordKind::Put { account: *account, balance: *balance });
         }
         let home = *counts.keys().next().unwrap();
         for (stream, rest) in &mut rest {
             if !aborts {
-                rest.insert(0, Said::Applying { records: counts[stream] });
+                rest.insert(0, RecordKind::Applying { records: counts[stream] });
             }
             if *stream == home {
-                rest.push(Said::Created);
+                rest.push(RecordKind::Created);
             }
         }
         Open { id, rest, writes, counts, aborts, time: None }
@@ -176,24 +175,24 @@ impl Script {
         self.streams.len()
     }
 
-    /// The time of the last commit: a replica that has reached it has everything.
+    /// Returns the time of the last commit. A replica that has reached it is complete.
     pub fn end(&self) -> HybridTime {
         *self.model.keys().next_back().unwrap()
     }
 
-    /// What the source held at a time.
+    /// Returns the source's balances at `time`.
     pub fn at(&self, time: HybridTime) -> BTreeMap<usize, i64> {
         self.model.range(..=time).next_back().map(|(_, model)| model.clone()).unwrap_or_default()
     }
 
-    fn record(&self, stream: usize, place: usize, schema: &TableSchema) -> Record {
-        let Scripted { transaction, said } = self.streams[stream][place].clone();
+    fn record(&self, stream: usize, index: usize, schema: &TableSchema) -> Record {
+        let Scripted { transaction, kind } = self.streams[stream][index].clone();
         let transaction = SourceTransactionId::first(format!("t{transaction}").as_bytes());
-        match said {
-            Said::Put { account, balance } => {
+        match kind {
+            RecordKind::Put { account, balance } => {
                 let cells = [account.to_string(), balance.to_string()];
                 let write = Write {
-                    at: position(place),
+                    at: position(index),
                     table: schema.table,
                     key: Key::from_columns([cells[0].as_bytes()]),
                     op: WriteOp::Put {
@@ -207,10 +206,10 @@ impl Script {
                 };
                 Record::Write { transaction, write }
             }
-            Said::Applying { records } => {
+            RecordKind::Applying { records } => {
                 Record::Applying { transaction, records: Some(records), prepared_at: None, label: None }
             }
-            Said::Commit { time, involved } => Record::Commit {
+            RecordKind::Commit { time, involved } => Record::Commit {
                 transaction,
                 branch: None,
                 time,
@@ -221,9 +220,9 @@ impl Script {
                         .collect(),
                 ),
             },
-            Said::Aborted => Record::Aborted { transaction, branch: None },
-            Said::Created => Record::Created { transaction },
-            Said::SafeTime(time) => Record::SafeTime { time },
+            RecordKind::Aborted => Record::Aborted { transaction, branch: None },
+            RecordKind::Created => Record::Created { transaction },
+            RecordKind::SafeTime(time) => Record::SafeTime { time },
         }
     }
 }
@@ -233,34 +232,34 @@ pub fn name(stream: usize) -> String {
     format!("source-{stream}")
 }
 
-fn position(place: usize) -> OpId {
-    OpId::new(1, place as u64 + 1)
+fn position(index: usize) -> OpId {
+    OpId::new(1, index as u64 + 1)
 }
 
-/// One source tablet of a script. Its server keeps running while appliers come and go.
+/// One source tablet of a script. It keeps running while appliers start and stop.
 pub struct ScriptedSource {
     script: Arc<Script>,
     stream: usize,
     name: String,
-    /// How many of its records have happened.
-    pub happened: Arc<AtomicUsize>,
-    /// Set: records that can never be true come; whoever opens it again is told so at once.
+    /// How many of its records are available to the stream so far.
+    pub available: Arc<AtomicUsize>,
+    /// If set, the stream fails with a decoding error, and so does every attempt to reopen it.
     pub damaged: Arc<AtomicBool>,
-    /// The highest position that was acknowledged; nothing at or below it may be asked for again.
+    /// The highest acknowledged position. Nothing at or before it may be requested again.
     pub acknowledged: Arc<Mutex<OpId>>,
-    /// Set: the source knows no transaction as running.
+    /// If set, the source reports that no transaction is running.
     pub nothing_runs: AtomicBool,
     opened: AtomicUsize,
 }
 
 impl ScriptedSource {
-    /// A source tablet of which nothing has happened yet.
+    /// Creates a source tablet with no records available yet.
     pub fn new(script: &Arc<Script>, stream: usize) -> Arc<Self> {
         Arc::new(Self {
             script: Arc::clone(script),
             stream,
             name: name(stream),
-            happened: Arc::default(),
+            available: Arc::default(),
             damaged: Arc::default(),
             acknowledged: Arc::new(Mutex::new(OpId::ZERO)),
             nothing_runs: AtomicBool::new(false),
@@ -268,16 +267,16 @@ impl ScriptedSource {
         })
     }
 
-    /// Everything has happened.
+    /// Makes all records available.
     pub fn finish(&self) {
-        self.happened.store(self.script.streams[self.stream].len(), Ordering::SeqCst);
+        self.available.store(self.script.streams[self.stream].len(), Ordering::SeqCst);
     }
 
-    /// A little more happens.
-    pub fn go_on(&self, records: usize) {
+    /// Makes `records` more records available.
+    pub fn advance(&self, records: usize) {
         let len = self.script.streams[self.stream].len();
-        let now = self.happened.load(Ordering::SeqCst);
-        self.happened.store((now + records).min(len), Ordering::SeqCst);
+        let now = self.available.load(Ordering::SeqCst);
+        self.available.store((now + records).min(len), Ordering::SeqCst);
     }
 }
 
@@ -288,21 +287,21 @@ impl Source for ScriptedSource {
     }
 
     async fn create_slot(&self) -> Result<NewSlot, SourceError> {
-        Ok(NewSlot { start: OpId::ZERO, identity: String::new(), snapshot: None, making: None })
+        Ok(NewSlot { start: OpId::ZERO, identity: String::new(), snapshot: None, creation_guard: None })
     }
 
-    async fn open(&self, resume: Resume, catalog: Arc<dyn Catalog>) -> Result<(Box<dyn Stream>, Keeper), SourceError> {
+    async fn open(&self, resume: Resume, catalog: Arc<dyn Catalog>) -> Result<(Box<dyn Stream>, ConnectionTask), SourceError> {
         assert!(resume.after >= *self.acknowledged.lock().unwrap(), "{}: what was acknowledged is gone", self.name);
         let column = |name: &str, key| Column { name: name.into(), type_name: "int8".into(), key };
         let schema = catalog.table(TABLE, vec![column("id", true), column("balance", false)], None).await?;
         let opened = self.opened.fetch_add(1, Ordering::SeqCst) as u64;
         if opened > 0 && self.damaged.load(Ordering::SeqCst) {
-            return Err(damage());
+            return Err(decode_error());
         }
         let stream = ScriptedStream {
             script: Arc::clone(&self.script),
             stream: self.stream,
-            happened: Arc::clone(&self.happened),
+            available: Arc::clone(&self.available),
             damaged: Arc::clone(&self.damaged),
             acknowledged: Arc::clone(&self.acknowledged),
             next: resume.after.index as usize,
@@ -320,7 +319,7 @@ impl Probe for ScriptedSource {
         &self,
         transactions: Vec<SourceTransactionId>,
     ) -> Result<(Vec<SourceTransactionId>, OpId), SourceError> {
-        let position = OpId::new(1, self.happened.load(Ordering::SeqCst) as u64);
+        let position = OpId::new(1, self.available.load(Ordering::SeqCst) as u64);
         Ok(if self.nothing_runs.load(Ordering::SeqCst) { (transactions, position) } else { (Vec::new(), position) })
     }
 }
@@ -328,7 +327,7 @@ impl Probe for ScriptedSource {
 struct ScriptedStream {
     script: Arc<Script>,
     stream: usize,
-    happened: Arc<AtomicUsize>,
+    available: Arc<AtomicUsize>,
     damaged: Arc<AtomicBool>,
     acknowledged: Arc<Mutex<OpId>>,
     next: usize,
@@ -337,7 +336,7 @@ struct ScriptedStream {
     rng: SmallRng,
 }
 
-fn damage() -> SourceError {
+fn decode_error() -> SourceError {
     SourceError::Stop("record 7 cannot be decoded".into())
 }
 
@@ -345,19 +344,19 @@ fn damage() -> SourceError {
 impl Stream for ScriptedStream {
     async fn next(&mut self) -> Result<StreamEvent, SourceError> {
         loop {
-            let happened = self.happened.load(Ordering::SeqCst);
+            let available = self.available.load(Ordering::SeqCst);
             if self.damaged.load(Ordering::SeqCst) {
-                return Err(damage());
+                return Err(decode_error());
             }
-            if self.next < happened {
-                let to = happened.min(self.next + self.rng.random_range(1..12));
+            if self.next < available {
+                let to = available.min(self.next + self.rng.random_range(1..12));
                 let mut records = Vec::new();
                 if std::mem::take(&mut self.first) {
                     records.push((position(self.next), Record::Schema(self.schema.clone())));
                 }
                 records.extend(
                     (self.next..to)
-                        .map(|place| (position(place), self.script.record(self.stream, place, &self.schema))),
+                        .map(|index| (position(index), self.script.record(self.stream, index, &self.schema))),
                 );
                 self.next = to;
                 let upto = position(to - 1);

@@ -1,5 +1,4 @@
-//! Passwords and the values of rows are in no output: not in a log at the level `trace`, not in an error, not in what a
-//! command prints about a daemon.
+//! Passwords and row values appear in no output: not in a `trace` log, not in an error, and not in what a command prints about a daemon.
 
 use crate::replica_postgres::refused;
 use crate::support::daemon::{Daemon, source_tablet};
@@ -10,13 +9,13 @@ use std::process::Command;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How long anything may take before a test gives up: no property, only a bound.
-const PATIENCE: Duration = Duration::from_secs(120);
-/// What is planted in every secret and in every value.
+/// How long a test waits for anything. This only guards against a hang.
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// The string that is embedded in every password and every value.
 const PLANTED: &str = "pl4nt3dw0rd";
 
-/// The ways in which a log may show bytes.
-fn disguises() -> [String; 4] {
+/// Returns the encodings in which that string could appear in a log.
+fn encodings() -> [String; 4] {
     let bytes = PLANTED.as_bytes();
     let joined = |one: fn(&u8) -> String, between: &str| bytes.iter().map(one).collect::<Vec<_>>().join(between);
     [
@@ -66,17 +65,17 @@ async fn row_values_and_passwords_are_in_no_output() {
     let daemon = Process::new(home.path(), "daemon", "run", &config("password"));
     let at = format!("http://127.0.0.1:{admin}");
     let scan = || untorn(&["scan", "--table", "public.items", "--admin", &at]);
-    let until = async |what: &str, wanted: &dyn Fn(&str) -> bool| {
-        let deadline = Instant::now() + PATIENCE;
-        while !wanted(&scan()) {
-            assert!(Instant::now() < deadline, "never: {what}\n{}{}", daemon.told(), server.told());
+    let until = async |what: &str, condition: &dyn Fn(&str) -> bool| {
+        let deadline = Instant::now() + TIMEOUT;
+        while !condition(&scan()) {
+            assert!(Instant::now() < deadline, "never: {what}\n{}{}", daemon.log_tail(), server.log_tail());
             sleep(Duration::from_millis(100)).await;
         }
     };
     let keys = |text: &str, word: &str| text.lines().filter(|line| line.contains(word)).count();
     until("the copy", &|rows| keys(rows, "-key-") == 50).await;
 
-    // Changes, a branch that waits, and a server that goes away and comes back.
+    // Exercise changes, a waiting branch, and a server restart.
     let change = format!(
         "UPDATE items SET body = '{PLANTED}-changed' || repeat('{PLANTED}', 1000);
          DELETE FROM items WHERE id = '{PLANTED}-key-7'"
@@ -86,46 +85,46 @@ async fn row_values_and_passwords_are_in_no_output() {
         format!("BEGIN; INSERT INTO items VALUES ('{PLANTED}-key-99', '{PLANTED}'); PREPARE TRANSACTION 'order-1'");
     postgres.execute(&branch).await;
     until("the changes", &|rows| keys(rows, "-changed") == 49).await;
-    let mut told = untorn(&["explain", "order-1", "--admin", &at]);
-    assert!(told.contains("order-1"), "{told}");
+    let mut all_output = untorn(&["explain", "order-1", "--admin", &at]);
+    assert!(all_output.contains("order-1"), "{all_output}");
     postgres.restart().await;
     postgres.execute("COMMIT PREPARED 'order-1'").await;
     until("the branch", &|rows| keys(rows, "-key-99") == 1).await;
-    told += &untorn(&["status", "--admin", &at]);
-    told += &untorn(&["status", "--format", "json", "--admin", &at]);
-    told += &untorn(&["verify", "--admin", &at]);
-    told += &untorn(&["verify", "--format", "json", "--admin", &at]);
-    told += &untorn(&["retry", "--admin", &at]);
-    told += &untorn(&["skip", "order-1", "--admin", &at]);
-    told += &untorn(&["log-level", "--admin", &at]);
+    all_output += &untorn(&["status", "--admin", &at]);
+    all_output += &untorn(&["status", "--format", "json", "--admin", &at]);
+    all_output += &untorn(&["verify", "--admin", &at]);
+    all_output += &untorn(&["verify", "--format", "json", "--admin", &at]);
+    all_output += &untorn(&["retry", "--admin", &at]);
+    all_output += &untorn(&["skip", "order-1", "--admin", &at]);
+    all_output += &untorn(&["log-level", "--admin", &at]);
 
-    // Refused with a wrong password; asked with a right one.
+    // Run `check` with a wrong password, which is rejected, and with the right one.
     for word in ["wrong", "password"] {
         let file = home.path().join("check.toml");
         std::fs::write(&file, format!("data_dir = \"d\"\n{}", config(word))).unwrap();
         let checked = untorn(&["check", "--connect", "--config", file.to_str().unwrap()]);
         assert_eq!(checked.contains("password authentication failed"), word == "wrong", "{checked}");
-        told += &checked;
+        all_output += &checked;
     }
-    told += &daemon.whole();
-    told += &server.whole();
-    assert!(told.contains("TRACE"), "nothing is logged at the level trace");
-    holds_nothing_planted(&told);
+    all_output += &daemon.log();
+    all_output += &server.log();
+    assert!(all_output.contains("TRACE"), "nothing is logged at the level trace");
+    assert_no_secrets(&all_output);
 }
 
-/// Fails where a log, or what a command printed, holds what was planted.
-fn holds_nothing_planted(told: &str) {
-    for disguise in disguises() {
-        let line = told.lines().find(|line| line.contains(&disguise));
+/// Asserts that `text`, a log or a command's output, does not contain `PLANTED` in any encoding.
+fn assert_no_secrets(text: &str) {
+    for encoding in encodings() {
+        let line = text.lines().find(|line| line.contains(&encoding));
         assert!(
             line.is_none(),
-            "a secret or a row's value is in the output, as {disguise}:\n{}",
+            "a secret or a row's value is in the output, as {encoding}:\n{}",
             line.unwrap_or_default()
         );
     }
 }
 
-/// PostgreSQL quotes the whole row in its reason for a refusal. untorn says the row's key, and nothing else of it.
+/// PostgreSQL's error for a rejected row quotes the entire row. untorn reports only the row's key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_postgresql_replicas_refuse_is_named_by_its_key_alone() {
     let source = Postgres::start().await;
@@ -142,7 +141,7 @@ async fn what_postgresql_replicas_refuse_is_named_by_its_key_alone() {
     for replica in &replicas {
         replica.execute(&tables(" CHECK (body !~ 'refused')", "text CHECK (length(number) < 40)")).await;
         replica.execute("CREATE UNIQUE INDEX ON items (mail)").await;
-        // What a trigger remarks is nobody's business either.
+        // A trigger's warnings must not leak either.
         let loud = "CREATE FUNCTION loud() RETURNS trigger LANGUAGE plpgsql AS
                         'BEGIN RAISE WARNING ''%'', NEW; RETURN NEW; END';
                     CREATE TRIGGER loud BEFORE INSERT ON items FOR EACH ROW EXECUTE FUNCTION loud();
@@ -167,7 +166,7 @@ async fn what_postgresql_replicas_refuse_is_named_by_its_key_alone() {
     daemon.until_ready().await;
     source.execute(&format!("INSERT INTO items VALUES (1, '{PLANTED}', '{PLANTED}-mail')")).await;
 
-    let mut told = String::new();
+    let mut all_output = String::new();
     for (row, key) in [
         (format!("items VALUES (4711, '{PLANTED} refused', 'x')"), "4711"),
         (format!("items VALUES (4712, 'x', '{PLANTED}-mail')"), "4712"),
@@ -183,20 +182,20 @@ async fn what_postgresql_replicas_refuse_is_named_by_its_key_alone() {
             &["retry"],
             &["skip", &refused(&daemon)],
         ] {
-            let output = daemon.ask(arguments);
-            told += &String::from_utf8_lossy(&[output.stdout, output.stderr].concat());
+            let output = daemon.admin_command(arguments);
+            all_output += &String::from_utf8_lossy(&[output.stdout, output.stderr].concat());
         }
-        let goes_on = |status: &Value| status["streams"][0]["state"] == "running";
-        daemon.until_status("it is skipped", goes_on).await;
+        let is_running = |status: &Value| status["streams"][0]["state"] == "running";
+        daemon.until_status("it is skipped", is_running).await;
     }
     for arguments in [&["verify"][..], &["recopy", "--table", "public.items"]] {
-        let output = daemon.ask(arguments);
-        told += &String::from_utf8_lossy(&[output.stdout, output.stderr].concat());
+        let output = daemon.admin_command(arguments);
+        all_output += &String::from_utf8_lossy(&[output.stdout, output.stderr].concat());
     }
-    let checked = daemon.configured(&["check", "--connect"]);
-    told += &String::from_utf8_lossy(&[checked.stdout, checked.stderr].concat());
-    told += &daemon.metrics();
-    told += &daemon.log();
-    assert!(told.contains("4712") && told.contains("TRACE"), "{told:.2000}");
-    holds_nothing_planted(&told);
+    let checked = daemon.config_command(&["check", "--connect"]);
+    all_output += &String::from_utf8_lossy(&[checked.stdout, checked.stderr].concat());
+    all_output += &daemon.metrics();
+    all_output += &daemon.log();
+    assert!(all_output.contains("4712") && all_output.contains("TRACE"), "{all_output:.2000}");
+    assert_no_secrets(&all_output);
 }

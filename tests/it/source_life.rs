@@ -1,4 +1,4 @@
-//! What becomes of an ordinary source server in its life: another name, another version, another owner, other slots.
+//! What happens to an ordinary source server over time: a renamed database, an upgrade, a managed service, slots created by other tools.
 
 use crate::support::daemon::{Daemon, source_tablet};
 use crate::support::postgres::{Postgres, execute};
@@ -35,7 +35,7 @@ async fn a_source_goes_on_after_its_database_was_renamed_and_its_server_upgraded
     daemon.until_ready().await;
     assert!(daemon.terminate().success());
 
-    // Another database takes its name, with a table and a publication that are called the same.
+    // Another database takes over the name, with a table and a publication of the same names.
     server.execute("ALTER DATABASE shop RENAME TO store").await;
     server.execute("CREATE DATABASE shop").await;
     execute(&server.connect_to("shop").await, &tables.replace("(1)", "(9)")).await;
@@ -54,7 +54,7 @@ async fn a_source_goes_on_after_its_database_was_renamed_and_its_server_upgraded
     let store = server.connect_to("store").await;
     execute(&store, "SELECT pg_create_logical_replication_slot('shard_a', 'pgoutput', false, true)").await;
     execute(&store, "INSERT INTO t VALUES (3)").await;
-    assert!(daemon.ask(&["retry"]).status.success());
+    assert!(daemon.admin_command(&["retry"]).status.success());
     until_rows(&daemon, "1 2 3").await;
     daemon.kill();
     execute(&store, "INSERT INTO t VALUES (4)").await;
@@ -65,7 +65,7 @@ async fn a_source_goes_on_after_its_database_was_renamed_and_its_server_upgraded
 #[tokio::test(flavor = "multi_thread")]
 async fn managed_services_and_slots_of_others_are_taken_as_they_are() {
     let server = Postgres::start().await;
-    // As Amazon RDS: whoever logs in may replicate, and has no attribute that says so.
+    // Imitate Amazon RDS, where a role may replicate without having the REPLICATION attribute.
     server
         .execute(
             "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1); CREATE PUBLICATION untorn FOR ALL TABLES;
@@ -76,35 +76,35 @@ async fn managed_services_and_slots_of_others_are_taken_as_they_are() {
     let as_user = |user: &str| source(&server, "postgres").replace("postgres@", &format!("{user}@"));
     let mut daemon = Daemon::new(&as_user("app"));
     let check = |daemon: &Daemon| {
-        let output = daemon.configured(&["check", "--connect"]);
+        let output = daemon.config_command(&["check", "--connect"]);
         (output.status.code().unwrap(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
     };
-    let (code, told) = check(&daemon);
-    assert!(code == 0 && !told.contains("may not replicate") && !told.contains("ALTER SYSTEM"), "{told}");
-    assert!(told.contains("Amazon RDS has it in the parameter group: max_slot_wal_keep_size = 64GB"), "{told}");
+    let (code, text) = check(&daemon);
+    assert!(code == 0 && !text.contains("may not replicate") && !text.contains("ALTER SYSTEM"), "{text}");
+    assert!(text.contains("Amazon RDS has it in the parameter group: max_slot_wal_keep_size = 64GB"), "{text}");
     daemon.reconfigure(&as_user("nobody"));
-    let (code, told) = check(&daemon);
-    assert!(code == 64 && told.contains("GRANT \"rds_replication\" TO \"nobody\";"), "{told}");
+    let (code, text) = check(&daemon);
+    assert!(code == 64 && text.contains("GRANT \"rds_replication\" TO \"nobody\";"), "{text}");
     daemon.reconfigure(&as_user("postgres"));
 
-    // As Patroni makes those that it is told to keep.
+    // Create the slot as Patroni creates its permanent slots.
     server.execute("SELECT pg_create_logical_replication_slot('shard_a', 'pgoutput')").await;
     daemon.start();
     until_stopped(&daemon, "without two-phase decoding").await;
     assert_eq!(
-        daemon.configured(&["source", "drop", "--server", "shard-a"]).status.code(),
+        daemon.config_command(&["source", "drop", "--server", "shard-a"]).status.code(),
         Some(1),
         "somebody may read it"
     );
-    assert!(daemon.configured(&["source", "drop", "--force"]).status.success());
-    assert!(daemon.ask(&["retry"]).status.success());
+    assert!(daemon.config_command(&["source", "drop", "--force"]).status.success());
+    assert!(daemon.admin_command(&["retry"]).status.success());
     until_rows(&daemon, "1").await;
     daemon.kill();
     server.drop_slot("shard_a").await;
     server.execute("SELECT pg_create_logical_replication_slot('shard_a', 'pgoutput')").await;
     daemon.start();
     until_stopped(&daemon, "is another one than untorn made, without two-phase").await;
-    assert!(daemon.ask(&["recopy", "--tablet", "shard-a"]).status.success());
+    assert!(daemon.admin_command(&["recopy", "--tablet", "shard-a"]).status.success());
     server.execute("INSERT INTO t VALUES (2)").await;
     until_rows(&daemon, "1 2").await;
 }

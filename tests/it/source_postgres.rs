@@ -22,7 +22,7 @@ fn options(url: String) -> SourceOptions {
     }
 }
 
-/// A server with these tables, published, and its source.
+/// Starts a server with `tables`, all published, and returns it with its source.
 async fn server(tables: &str) -> (Postgres, PostgresSource) {
     let postgres = Postgres::start().await;
     postgres.execute(tables).await;
@@ -61,7 +61,7 @@ async fn ordinary_and_prepared_transactions_come_with_their_ends() {
         "pay-1 commit Discovered",
         "pay-2 aborted",
     ];
-    assert_eq!(replay.told, expected);
+    assert_eq!(replay.transcript, expected);
     assert_eq!(replay.positions.iter().map(|at| at.index).collect::<Vec<_>>(), [1, 2, 3, 4, 1, 2, 1, 2, 1, 1]);
     assert_eq!(replay.table("public.accounts"), ["1|90", "2|0", "3|10"]);
 }
@@ -82,7 +82,7 @@ async fn what_was_prepared_while_the_slot_was_created_comes_at_its_commit() {
     let (postgres, source) = server(ACCOUNTS).await;
     let source = Arc::new(source);
     let mut replay = Replay::new();
-    // Creating a slot waits twice: for what runs at first, and for what has begun by then.
+    // Creating a slot waits twice: for the transactions that run at first, and then for those that have started in the meantime.
     let first = postgres.connect().await;
     let first_id = execute(&first, "BEGIN; INSERT INTO accounts VALUES (1, 1); SELECT txid_current()").await;
     let creating = tokio::spawn({
@@ -94,7 +94,7 @@ async fn what_was_prepared_while_the_slot_was_created_comes_at_its_commit() {
     let second_id = execute(&second, "BEGIN; INSERT INTO accounts VALUES (2, 2); SELECT txid_current()").await;
     execute(&first, "COMMIT").await;
     until_slot_waits_for(&postgres, &second_id[0]).await;
-    // Nobody waits for what begins now, and the server sends it only at its COMMIT PREPARED.
+    // The slot does not wait for transactions that start now, and the server sends them only at COMMIT PREPARED.
     postgres.execute("BEGIN; INSERT INTO accounts VALUES (3, 3); PREPARE TRANSACTION 'late-commit'").await;
     postgres.execute("BEGIN; INSERT INTO accounts VALUES (4, 4); PREPARE TRANSACTION 'late-rollback'").await;
     execute(&second, "COMMIT").await;
@@ -117,7 +117,7 @@ async fn what_was_prepared_while_the_slot_was_created_comes_at_its_commit() {
         "late-commit applying 1",
         "late-commit commit Discovered",
     ];
-    assert_eq!(replay.told, expected);
+    assert_eq!(replay.transcript, expected);
     assert_eq!(replay.positions[3].index, 1, "it takes its place at the end");
     assert_eq!(replay.table("public.accounts"), ["1|1", "2|2", "3|3", "5|5"]);
 }
@@ -128,12 +128,12 @@ async fn a_prepared_transaction_that_changed_nothing_here_ends_nothing() {
     postgres.execute("INSERT INTO accounts VALUES (1, 1)").await;
     let mut replay = Replay::new();
     replay.begin(&source).await;
-    // The server sends the end of one that only locked rows, but no PREPARE.
+    // For a transaction that only locked rows, the server sends the COMMIT PREPARED but no PREPARE.
     postgres.execute("BEGIN; SELECT * FROM accounts FOR UPDATE; PREPARE TRANSACTION 'locks'").await;
     postgres.execute("COMMIT PREPARED 'locks'").await;
     postgres.execute("INSERT INTO accounts VALUES (2, 1)").await;
     replay.until("commit OnlyThisStream").await;
-    assert_eq!(replay.told, ["a:# put public.accounts(2) 2|1", "a:# applying 1", "a:# commit OnlyThisStream"]);
+    assert_eq!(replay.transcript, ["a:# put public.accounts(2) 2|1", "a:# applying 1", "a:# commit OnlyThisStream"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -151,19 +151,19 @@ async fn a_large_transaction_is_staged_and_leaves_out_its_savepoint() {
     execute(&session, &insert(1, 4000)).await;
     execute(&session, "SAVEPOINT s").await;
     execute(&session, &insert(4001, 8000)).await;
-    // Something commits in between, while the large one is being sent.
+    // A small transaction commits while the large one is being streamed.
     postgres.execute("INSERT INTO t VALUES (-1, 'small')").await;
     replay.until("commit OnlyThisStream").await;
     assert!(replay.chunks > 0, "it is sent before its end");
     execute(&session, "ROLLBACK TO s").await;
     execute(&session, &insert(8001, 12000)).await;
     execute(&session, "PREPARE TRANSACTION 'large'").await;
-    // One that is rolled back as a whole leaves nothing.
+    // A transaction that is rolled back entirely leaves nothing.
     execute(&session, &format!("BEGIN; {}; ROLLBACK", insert(20000, 24000))).await;
     execute(&session, "COMMIT PREPARED 'large'").await;
-    replay.take_told();
+    replay.take_transcript();
     replay.until("large commit").await;
-    assert_eq!(replay.told, ["large applying 8000", "large commit Discovered"]);
+    assert_eq!(replay.transcript, ["large applying 8000", "large commit Discovered"]);
     assert_eq!(
         replay.table("public.t"),
         postgres.execute("SELECT * FROM t ORDER BY concat_ws('|', id, body) COLLATE \"C\"").await
@@ -187,7 +187,7 @@ async fn rows_of_every_kind_of_change_follow_the_server() {
     .await;
     let mut replay = Replay::new();
     replay.begin(&source).await;
-    replay.take_told();
+    replay.take_transcript();
     postgres.execute("UPDATE keyed SET note = 1 WHERE id = 1").await;
     postgres.execute("UPDATE keyed SET part = 'b' WHERE id = 1").await;
     postgres.execute("UPDATE full_rows SET id = 2").await;
@@ -196,10 +196,10 @@ async fn rows_of_every_kind_of_change_follow_the_server() {
     postgres.execute("INSERT INTO events SELECT 2, 'after' FROM generate_series(1, 3)").await;
     postgres.execute("COPY events FROM PROGRAM 'echo 3,copied; echo 3,copied' CSV").await;
     replay.catch_up(&source).await;
-    let told: Vec<&String> =
-        replay.told.iter().filter(|told| told.contains(" put ") || told.contains("delete")).collect();
-    assert_eq!(told[0], "a:# put public.keyed(1,a) 1|a|~|1", "what did not change is not sent");
-    assert!(told[1].starts_with("a:# put public.full_rows(2) 2|longlong"), "FULL sends the old row");
+    let writes: Vec<&String> =
+        replay.transcript.iter().filter(|told| told.contains(" put ") || told.contains("delete")).collect();
+    assert_eq!(writes[0], "a:# put public.keyed(1,a) 1|a|~|1", "what did not change is not sent");
+    assert!(writes[1].starts_with("a:# put public.full_rows(2) 2|longlong"), "FULL sends the old row");
     assert_eq!(replay.chunks, 1, "a row to be filled from another key stands at the head of a chunk");
     for table in ["keyed", "full_rows", "by_index", "events"] {
         let rows =
@@ -210,8 +210,8 @@ async fn rows_of_every_kind_of_change_follow_the_server() {
     replay.until("truncate").await;
     assert_eq!(replay.table("public.by_index"), [""; 0]);
     assert_eq!(replay.table("public.events"), ["9|new"]);
-    assert!(replay.told.contains(&"a:# truncate public.events".to_owned()));
-    assert!(replay.told.contains(&"a:# truncate public.by_index".to_owned()));
+    assert!(replay.transcript.contains(&"a:# truncate public.events".to_owned()));
+    assert!(replay.transcript.contains(&"a:# truncate public.by_index".to_owned()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -265,7 +265,7 @@ async fn a_copied_row_and_a_streamed_one_have_the_same_text() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copy_and_the_stream_behind_it_make_the_table_while_it_is_written() {
+async fn a_copy_and_the_stream_after_it_reproduce_a_table_that_is_being_written() {
     let (postgres, source) = server("CREATE TABLE t (id int PRIMARY KEY, n int)").await;
     postgres.execute("INSERT INTO t SELECT i, 0 FROM generate_series(1, 5000) i").await;
     let stop = Arc::new(std::sync::atomic::AtomicBool::new(false));
@@ -286,7 +286,7 @@ async fn a_copy_and_the_stream_behind_it_make_the_table_while_it_is_written() {
                         _ => "COMMIT".into(),
                     };
                     for statement in format!("BEGIN; {change}; {end}").split("; ") {
-                        // Two writers may lock the same rows in two orders.
+                        // Two writers may deadlock.
                         if client.batch_execute(statement).await.is_err() {
                             let _ = client.batch_execute("ROLLBACK").await;
                             break;
@@ -310,7 +310,7 @@ async fn a_copy_and_the_stream_behind_it_make_the_table_while_it_is_written() {
         replay.table("public.t"),
         postgres.execute("SELECT * FROM t ORDER BY concat_ws('|', id, n) COLLATE \"C\"").await
     );
-    assert!(replay.told.len() > 50);
+    assert!(replay.transcript.len() > 50);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -338,15 +338,15 @@ async fn a_stream_goes_on_where_it_was_left_over_a_crash_of_the_server() {
     postgres.start_server().await;
     postgres.execute("INSERT INTO accounts VALUES (3, 3)").await;
     postgres.execute("COMMIT PREPARED 'pay@a'").await;
-    replay.take_told();
+    replay.take_transcript();
     replay.reopen(&source).await;
     replay.until("pay commit").await;
     let expected =
         ["a:# put public.accounts(3) 3|3", "a:# applying 1", "a:# commit OnlyThisStream", "pay commit Discovered"];
-    assert_eq!(replay.told, expected);
+    assert_eq!(replay.transcript, expected);
     assert_eq!(replay.table("public.accounts"), ["1|1", "2|2", "3|3"]);
 
-    // A server that shuts down does not wait for what nobody has acknowledged.
+    // A server's shutdown does not wait for unacknowledged changes.
     postgres.stop();
     let error = loop {
         if let Err(error) = replay.step().await {
@@ -360,8 +360,7 @@ async fn a_stream_goes_on_where_it_was_left_over_a_crash_of_the_server() {
     replay.until("4|4").await;
 }
 
-/// Some 25 MiB of WAL: ordinary and prepared transactions whose ends lie far behind them, a table that changes its shape, and
-/// what was rolled back.
+/// Generates about 25 MiB of WAL. The test surrounds it with long-lived prepared transactions and a schema change; it includes rollbacks.
 const HISTORY: &str = "CREATE PROCEDURE history(rounds int) LANGUAGE plpgsql AS $$ DECLARE k int; BEGIN
       FOR i IN 1..rounds LOOP
         k := (i * 7919) % 500;
@@ -401,14 +400,14 @@ async fn what_lies_far_behind_comes_in_blocks_as_it_would_in_a_stream() {
     }
     live.catch_up(&source).await;
     assert_eq!(
-        live.told.iter().filter(|told| told.starts_with("long")).count(),
+        live.transcript.iter().filter(|told| told.starts_with("long")).count(),
         3,
         "it is written, applying, committed"
     );
 
     let blocks = async || {
-        let asked = "SELECT count(*) FROM pg_stat_statements WHERE query LIKE 'COPY %get_binary%'";
-        postgres.execute(asked).await[0].parse::<usize>().unwrap()
+        let query = "SELECT count(*) FROM pg_stat_statements WHERE query LIKE 'COPY %get_binary%'";
+        postgres.execute(query).await[0].parse::<usize>().unwrap()
     };
     let (source, replay) = &mut behind;
     replay.reopen(source).await;
@@ -419,16 +418,16 @@ async fn what_lies_far_behind_comes_in_blocks_as_it_would_in_a_stream() {
         replay.stream().acknowledge(upto);
     }
     assert!(blocks().await > 1, "{} blocks", blocks().await);
-    assert!(replay.told == live.told && replay.positions == live.positions, "the same records at the same places");
+    assert!(replay.transcript == live.transcript && replay.positions == live.positions, "the same records at the same places");
     assert_eq!(replay.table("public.notes"), live.table("public.notes"));
 
-    // Who takes nothing keeps no query running, has the slot now and then, and streams when it comes again; what it had is not told twice.
+    // A stalled consumer leaves no query running, holds the slot intermittently, and streams again when it resumes. No record is delivered twice.
     replay.close();
-    let told = live.take_told();
+    let expected = live.take_transcript();
     live.close();
     let (source, replay) = &mut stalling;
     replay.reopen(source).await;
-    while !source.found_slot().await.unwrap().unwrap().contains("in use by process") {
+    while !source.describe_slot().await.unwrap().unwrap().contains("in use by process") {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     let queries = "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'walsender' AND query LIKE 'COPY %'";
@@ -438,20 +437,20 @@ async fn what_lies_far_behind_comes_in_blocks_as_it_would_in_a_stream() {
     while postgres.execute(queries).await != ["0"] {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let had = || postgres.log().matches("starting logical decoding for slot \"untorn_c\"").count();
-    let before = had();
-    while had() == before {
+    let decoding_starts = || postgres.log().matches("starting logical decoding for slot \"untorn_c\"").count();
+    let before = decoding_starts();
+    while decoding_starts() == before {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let ended = loop {
+    let message = loop {
         if let Err(error) = replay.step().await {
-            break line(error, true);
+            break error_text(error, true);
         }
     };
-    assert!(ended.contains("while the applier stalls"), "{ended}");
+    assert!(message.contains("while the applier stalls"), "{message}");
     replay.reopen(source).await;
     replay.until_head(position).await;
-    assert!(replay.told == told, "the same records");
+    assert!(replay.transcript == expected, "the same records");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -469,19 +468,19 @@ async fn what_is_acknowledged_is_forgotten_by_the_server_and_nothing_else() {
     while replay.stream().acknowledged() < first.after {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    // Not acknowledged: the PREPARE comes again.
-    replay.go_back(first);
+    // The PREPARE was not acknowledged, so it is sent again.
+    replay.rewind(first);
     replay.reopen(&source).await;
     replay.until("pay applying").await;
-    assert_eq!(replay.told, ["pay put public.accounts(2) 2|2", "pay applying 1"]);
-    // Acknowledged: it does not, and whoever asks for it is told so.
+    assert_eq!(replay.transcript, ["pay put public.accounts(2) 2|2", "pay applying 1"]);
+    // Once acknowledged it is not sent again, and requesting it is an error.
     let upto = replay.resume.after;
     replay.stream().acknowledge(upto);
     while replay.stream().acknowledged() < upto {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     let last = replay.resume.clone();
-    replay.go_back(start);
+    replay.rewind(start);
     let refused = loop {
         match replay.open(&source).await {
             Err(SourceError::Retry(_)) => tokio::time::sleep(Duration::from_millis(50)).await,
@@ -489,13 +488,13 @@ async fn what_is_acknowledged_is_forgotten_by_the_server_and_nothing_else() {
         }
     };
     assert!(matches!(&refused, SourceError::Stop(problem) if problem.kind.needs_new_slot()), "{refused}");
-    let text = line(refused, false);
+    let text = error_text(refused, false);
     assert!(text.contains("is older than the slot") && text.contains("bring the newest data folder back"), "{text}");
-    replay.go_back(last);
+    replay.rewind(last);
     replay.reopen(&source).await;
     postgres.execute("INSERT INTO accounts VALUES (3, 3)").await;
     replay.until("commit OnlyThisStream").await;
-    assert_eq!(replay.told[0], "a:# put public.accounts(3) 3|3");
+    assert_eq!(replay.transcript[0], "a:# put public.accounts(3) 3|3");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -508,13 +507,13 @@ async fn an_idle_servers_slot_follows_what_carries_nothing() {
     let head = replay.head;
     let passed = format!("SELECT confirmed_flush_lsn >= '0/0'::pg_lsn + {} FROM pg_replication_slots", head.term);
     while postgres.execute(&passed).await != ["t"] {
-        // Only what was handed over as a position to resume behind may be forgotten.
+        // Only a position that the stream has delivered as a resume position may be acknowledged.
         let upto = replay.resume.after;
         replay.stream().acknowledge(upto);
         replay.step().await.unwrap();
     }
     assert!(replay.resume.after >= head);
-    assert_eq!(replay.told, [""; 0]);
+    assert_eq!(replay.transcript, [""; 0]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -524,15 +523,15 @@ async fn a_stalled_reader_keeps_its_connection() {
     let source = PostgresSource::new(options(postgres.url("postgres"))).unwrap();
     let mut replay = Replay::new();
     replay.begin(&source).await;
-    // Far more than fits between the server and a reader that does not come.
+    // Far more than the buffers between the server and a stalled reader can hold.
     postgres.execute("INSERT INTO t SELECT i, repeat('x', 1000) FROM generate_series(1, 30000) i").await;
     tokio::time::sleep(Duration::from_secs(3)).await;
     replay.until("applying 30000").await;
     assert_eq!(replay.table("public.t").len(), 30000);
 }
 
-/// The one line of an error, with its SQL below. It must be one to retry or one to stop at.
-fn line(error: SourceError, retry: bool) -> String {
+/// Returns the text of `error`, which must be one line, optionally followed by SQL. `retry` is whether it must be retryable or must stop the stream.
+fn error_text(error: SourceError, retry: bool) -> String {
     assert_eq!(matches!(error, SourceError::Retry(_)), retry, "{error}");
     let text = error.to_string();
     let sentence = text.split_once("; run there:\n").map_or(&*text, |(sentence, _sql)| sentence);
@@ -540,7 +539,7 @@ fn line(error: SourceError, retry: bool) -> String {
     text
 }
 
-async fn refused(source: &PostgresSource) -> SourceError {
+async fn create_slot_error(source: &PostgresSource) -> SourceError {
     source.create_slot().await.err().unwrap()
 }
 
@@ -550,35 +549,35 @@ async fn an_orphaned_prepared_transaction_that_blocks_the_slot_is_named() {
     let hurried = SourceOptions { slot_lock_timeout: Duration::from_millis(200), ..options(postgres.url("postgres")) };
     let source = PostgresSource::new(hurried).unwrap();
     postgres.execute("BEGIN; INSERT INTO accounts VALUES (1, 1); PREPARE TRANSACTION 'or''phan'").await;
-    let text = line(refused(&source).await, true);
+    let text = error_text(create_slot_error(&source).await, true);
     for part in ["a (127.0.0.1:", "\"or'phan\"", " s old", "ROLLBACK PREPARED 'or''phan';"] {
         assert!(text.contains(part), "{part} in {text}");
     }
     postgres.execute("ROLLBACK PREPARED 'or''phan'").await;
     let running = postgres.connect().await;
     execute(&running, "BEGIN; INSERT INTO accounts VALUES (1, 1)").await;
-    assert!(line(refused(&source).await, true).contains("the transaction of process"));
+    assert!(error_text(create_slot_error(&source).await, true).contains("the transaction of process"));
     execute(&running, "ROLLBACK").await;
     Replay::new().begin(&source).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slot_whose_copy_was_cut_off_is_created_again_and_one_in_use_is_not() {
+async fn a_slot_whose_copy_was_interrupted_is_created_again_and_one_in_use_is_not() {
     let (postgres, source) = server(ACCOUNTS).await;
     drop(source.create_slot().await.unwrap());
     postgres.execute("INSERT INTO accounts VALUES (1, 1)").await;
     let mut replay = Replay::new();
     replay.begin(&source).await;
     assert_eq!(replay.table("public.accounts"), ["1|1"]);
-    assert!(line(refused(&source).await, true).contains("is in use by process"));
+    assert!(error_text(create_slot_error(&source).await, true).contains("is in use by process"));
     let error = replay_open(&source, &replay).await;
-    assert!(line(error, true).contains("is in use by process"));
+    assert!(error_text(error, true).contains("is in use by process"));
     replay.close();
     while postgres.execute("SELECT active FROM pg_replication_slots").await != ["f"] {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     postgres.execute("SELECT pg_drop_replication_slot('untorn_a')").await;
-    assert!(line(replay_open(&source, &replay).await, false).contains("is gone"));
+    assert!(error_text(replay_open(&source, &replay).await, false).contains("is gone"));
 }
 
 async fn replay_open(source: &PostgresSource, replay: &Replay) -> SourceError {
@@ -586,7 +585,7 @@ async fn replay_open(source: &PostgresSource, replay: &Replay) -> SourceError {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_server_lacks_is_named_with_what_mends_it() {
+async fn what_a_server_lacks_is_reported_with_its_remedy() {
     let (postgres, _) = server(ACCOUNTS).await;
     let source = |change: &dyn Fn(&mut SourceOptions)| {
         let mut options = options(postgres.url("postgres"));
@@ -594,40 +593,40 @@ async fn what_a_server_lacks_is_named_with_what_mends_it() {
         PostgresSource::new(options).unwrap()
     };
     let missing = source(&|options| options.publication = "no \"one".into());
-    assert!(line(refused(&missing).await, false).contains("CREATE PUBLICATION \"no \"\"one\" FOR ALL TABLES;"));
+    assert!(error_text(create_slot_error(&missing).await, false).contains("CREATE PUBLICATION \"no \"\"one\" FOR ALL TABLES;"));
     let database = source(&|options| options.url = postgres.url("nowhere"));
-    assert!(line(refused(&database).await, false).contains("nowhere"));
-    let nobody = source(&|options| options.url = "postgres://postgres@127.0.0.1:1/postgres".into());
-    assert!(line(refused(&nobody).await, true).contains("refused"));
+    assert!(error_text(create_slot_error(&database).await, false).contains("nowhere"));
+    let unreachable_source = source(&|options| options.url = "postgres://postgres@127.0.0.1:1/postgres".into());
+    assert!(error_text(create_slot_error(&unreachable_source).await, true).contains("refused"));
 
     postgres.execute("CREATE ROLE reader LOGIN PASSWORD 'right'").await;
     let port = postgres.port();
     postgres.require_passwords().await;
     let with = |password: &str| format!("postgres://reader:{password}@127.0.0.1:{port}/postgres?sslmode=disable");
     let wrong = source(&|options| options.url = with("wrong"));
-    assert!(line(refused(&wrong).await, true).contains("password"));
+    assert!(error_text(create_slot_error(&wrong).await, true).contains("password"));
     let right = source(&|options| options.url = with("right"));
-    assert!(line(refused(&right).await, false).contains("needs REPLICATION"));
+    assert!(error_text(create_slot_error(&right).await, false).contains("needs REPLICATION"));
 
     // Over a Unix socket, with the password in a file.
     postgres.execute("ALTER ROLE reader REPLICATION; GRANT SELECT ON accounts TO reader").await;
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), "right\n").unwrap();
-    let folder = postgres.socket_folder().to_str().unwrap().replace('/', "%2F");
+    let dir = postgres.socket_dir().to_str().unwrap().replace('/', "%2F");
     let reader = source(&|options| {
-        options.url = format!("postgres://reader@{folder}:{port}/postgres");
+        options.url = format!("postgres://reader@{dir}:{port}/postgres");
         options.password_file = Some(file.path().to_owned());
     });
     Replay::new().begin(&reader).await;
 
     let physical = Postgres::start_with(&["wal_level=replica"]).await;
     let source = PostgresSource::new(options(physical.url("postgres"))).unwrap();
-    assert!(line(refused(&source).await, false).contains("ALTER SYSTEM SET wal_level = 'logical';"));
+    assert!(error_text(create_slot_error(&source).await, false).contains("ALTER SYSTEM SET wal_level = 'logical';"));
     let full = Postgres::start_with(&["max_replication_slots=1"]).await;
     full.execute("CREATE PUBLICATION untorn FOR ALL TABLES").await;
     full.execute("SELECT pg_create_physical_replication_slot('other')").await;
     let source = PostgresSource::new(options(full.url("postgres"))).unwrap();
-    assert!(line(refused(&source).await, true).contains("raise max_replication_slots"));
+    assert!(error_text(create_slot_error(&source).await, true).contains("raise max_replication_slots"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -643,10 +642,10 @@ async fn another_server_behind_the_address_is_refused() {
             error => break error,
         }
     };
-    assert!(line(error, false).contains("another server answers"));
+    assert!(error_text(error, false).contains("another server answers"));
     replay.resume.identity = String::new();
     replay.resume.after.term = 1 << 60;
-    assert!(line(replay_open(&source, &replay).await, false).contains("it has lost transactions"));
+    assert!(error_text(replay_open(&source, &replay).await, false).contains("it has lost transactions"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -661,7 +660,7 @@ async fn rows_without_a_key_are_known_by_their_content() {
     postgres.execute("INSERT INTO accounts VALUES (1, 1)").await;
     replay.until("put public.accounts(1) 1|1").await;
     let of_twins = |line: &&String| line.contains(" public.twins(");
-    let twins: Vec<String> = replay.told.iter().filter(of_twins).cloned().collect();
+    let twins: Vec<String> = replay.transcript.iter().filter(of_twins).cloned().collect();
     let key = |line: &str| line.split_once('(').unwrap().1.split_once(')').unwrap().0.to_owned();
     let content = key(&twins[4]);
     assert_eq!(twins.iter().filter(|line| key(line).starts_with(&content)).count(), 4, "{twins:?}");
@@ -670,7 +669,7 @@ async fn rows_without_a_key_are_known_by_their_content() {
         key(&twins[0]) != key(&twins[1]) && twins[3].ends_with(" 1|x") && !twins[3].contains(&content),
         "{twins:?}"
     );
-    // Once it has a key, its rows go by that.
+    // Once the table has a primary key, that identifies its rows.
     postgres.execute("ALTER TABLE twins ADD PRIMARY KEY (a)").await;
     postgres.execute("UPDATE twins SET b = 'y'").await;
     replay.until("put public.twins(1) 1|y").await;
@@ -707,7 +706,7 @@ async fn a_stopped_walsender_is_a_silent_stream_until_it_goes_on() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tls_verifies_what_its_mode_asks_for() {
-    let authority = || {
+    let new_ca = || {
         let mut parameters = rcgen::CertificateParams::new(vec![]).unwrap();
         parameters.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
         let key = rcgen::KeyPair::generate().unwrap();
@@ -716,14 +715,14 @@ async fn tls_verifies_what_its_mode_asks_for() {
         std::fs::write(file.path(), pem).unwrap();
         (file, rcgen::Issuer::new(parameters, key))
     };
-    let ((ours, issuer), (others, _)) = (authority(), authority());
+    let ((ours, issuer), (others, _)) = (new_ca(), new_ca());
     let (postgres, _) = server(ACCOUNTS).await;
     let with = |host: &str, parameters: &str| {
         let url = format!("postgres://postgres@{host}:{}/postgres?{parameters}", postgres.port());
         PostgresSource::new(options(url)).unwrap()
     };
     let error = with("127.0.0.1", "sslmode=require").check().await.unwrap_err();
-    assert!(line(error, true).contains("TLS"), "the server offers none");
+    assert!(error_text(error, true).contains("TLS"), "the server offers none");
     Replay::new().begin(&with("127.0.0.1", "sslmode=prefer")).await;
 
     let key = rcgen::KeyPair::generate().unwrap();
@@ -745,7 +744,7 @@ async fn tls_verifies_what_its_mode_asks_for() {
         let created = loop {
             match source.create_slot().await {
                 Ok(created) => break created,
-                // The session before lets go of the slot when its server process notices.
+                // The previous session releases the slot only when its backend notices the disconnect.
                 Err(SourceError::Retry(text)) if text.message.contains("in use") => {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
@@ -763,10 +762,10 @@ async fn tls_verifies_what_its_mode_asks_for() {
         ("localhost", format!("sslmode=verify-ca&sslrootcert={others}")),
     ] {
         let error = with(host, &parameters).check().await.unwrap_err();
-        assert!(line(error, true).contains("certificate"), "{parameters}");
+        assert!(error_text(error, true).contains("certificate"), "{parameters}");
     }
 
-    // Who has a certificate needs no password, and who has none is not let in.
+    // A client with a certificate needs no password, and one without is rejected.
     postgres
         .execute("CREATE ROLE reader LOGIN REPLICATION; GRANT SELECT ON ALL TABLES IN SCHEMA public TO reader")
         .await;
@@ -774,28 +773,28 @@ async fn tls_verifies_what_its_mode_asks_for() {
     let mut parameters = rcgen::CertificateParams::new(vec![]).unwrap();
     parameters.distinguished_name.push(rcgen::DnType::CommonName, "reader");
     let key = rcgen::KeyPair::generate().unwrap();
-    let folder = tempfile::tempdir().unwrap();
-    let [cert, key_file] = ["reader.crt", "reader.key"].map(|name| folder.path().join(name));
+    let dir = tempfile::tempdir().unwrap();
+    let [cert, key_file] = ["reader.crt", "reader.key"].map(|name| dir.path().join(name));
     std::fs::write(&cert, parameters.signed_by(&key, &issuer).unwrap().pem()).unwrap();
     std::fs::write(&key_file, key.serialize_pem()).unwrap();
-    let url = |shown: &str| {
+    let url = |client_cert: &str| {
         let port = postgres.port();
-        format!("postgres://reader@localhost:{port}/postgres?sslmode=verify-full&sslrootcert={ours}{shown}")
+        format!("postgres://reader@localhost:{port}/postgres?sslmode=verify-full&sslrootcert={ours}{client_cert}")
     };
-    let as_reader = |shown: &str| PostgresSource::new(options(url(shown))).unwrap();
-    let shown = format!("&sslcert={}&sslkey={}", cert.display(), key_file.display());
-    // The server takes its new rules up in its own time.
+    let as_reader = |client_cert: &str| PostgresSource::new(options(url(client_cert))).unwrap();
+    let cert_parameters = format!("&sslcert={}&sslkey={}", cert.display(), key_file.display());
+    // The server reloads its authentication rules asynchronously.
     let refused = loop {
         match as_reader("").check().await {
             Ok(_) => tokio::time::sleep(Duration::from_millis(20)).await,
-            Err(error) => break line(error, true),
+            Err(error) => break error_text(error, true),
         }
     };
     assert!(refused.contains("certificate"), "{refused}");
-    as_reader(&shown).check().await.expect("it has a certificate");
+    as_reader(&cert_parameters).check().await.expect("it has a certificate");
 
-    // It is renewed while the daemon runs.
-    let server = Target::parse("shard-a", &url(&shown), None).unwrap();
+    // The certificate is renewed while the daemon runs.
+    let server = Target::parse("shard-a", &url(&cert_parameters), None).unwrap();
     assert!(server.sql().await.is_ok());
     let renewed = std::fs::read(&cert).unwrap();
     parameters.not_after = rcgen::date_time_ymd(2020, 1, 1);
@@ -843,26 +842,26 @@ async fn tables_are_left_out_and_renamed_as_the_rules_say() {
     assert!(replay.rows.keys().all(|(table, _)| !table.contains("tmp")), "{:?}", replay.rows.keys());
     let clash = TableRules { rename: vec![Rename::parse("*.* -> public.one").unwrap()], ..rules };
     let findings = with(clash).check().await.unwrap().findings;
-    assert!(findings.iter().any(|finding| finding.fault && finding.text.contains("both to be called public.one")));
+    assert!(findings.iter().any(|finding| finding.is_error && finding.text.contains("both to be called public.one")));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_that_wakes_up_does_not_drop_the_slot_that_its_successor_made() {
+async fn one_that_wakes_up_does_not_drop_the_slot_that_its_successor_created() {
     let (postgres, frozen) = server(ACCOUNTS).await;
     let successor = PostgresSource::new(options(postgres.url("postgres"))).unwrap();
     let start = async || postgres.execute("SELECT restart_lsn FROM pg_replication_slots").await;
-    frozen.slot_holders().await.unwrap();
+    frozen.slot_sessions().await.unwrap();
     drop(successor.create_slot().await.unwrap());
-    let made = start().await;
-    // The server takes a moment to end the sessions that made it.
-    while !line(refused(&frozen).await, true).contains("meanwhile") {
+    let created_at = start().await;
+    // The server needs a short time to end the sessions that created the slot.
+    while !error_text(create_slot_error(&frozen).await, true).contains("meanwhile") {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    assert_eq!(start().await, made);
-    frozen.slot_holders().await.unwrap();
+    assert_eq!(start().await, created_at);
+    frozen.slot_sessions().await.unwrap();
     while let Err(error) = frozen.create_slot().await {
         assert!(error.to_string().contains("another process is making slot"), "{error}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    assert_ne!(start().await, made);
+    assert_ne!(start().await, created_at);
 }

@@ -1,6 +1,6 @@
-//! Every hop over mutual TLS: who is let in, with what right, and what a rotation costs (nothing).
+//! Mutual TLS on every connection: who is authenticated, with which role, and that rotating certificates drops no call.
 
-use crate::support::authority::{Authority, address, files, put};
+use crate::support::authority::{TestCa, address, files, write_atomically};
 use crate::support::process::{Process, free_port};
 use crate::support::upstream::{TABLE, TABLETS, TOTAL, Upstream, name};
 use rustls::pki_types::pem::PemObject;
@@ -30,16 +30,16 @@ use untorn::proto::tablet::{ReadRequest, StatsRequest, SyncRequest};
 use untorn::proto::transaction::transaction_service_client::TransactionServiceClient;
 use untorn::proto::transaction::{GetTransactionRecordRequest, OpenStreamRequest};
 
-/// How long anything may take before a test gives up: no property, only a bound.
-const PATIENCE: Duration = Duration::from_secs(90);
-/// When the certificates of this test expire, at the end of the year.
-const UNTIL: i32 = 2099;
+/// How long a test waits for anything. This only guards against a hang.
+const TIMEOUT: Duration = Duration::from_secs(90);
+/// The year at whose end this test's certificates expire.
+const EXPIRY_YEAR: i32 = 2099;
 const ROTATIONS: usize = 100;
 
-/// A tablet server as the source, one as the replica, a leader and a puller; every hop over TLS.
+/// One tablet server as the source, one as the replica, a leader and a puller, all connected over TLS.
 struct World {
     home: TempDir,
-    authority: Authority,
+    authority: TestCa,
     source: u16,
     replica: u16,
     leader: u16,
@@ -52,18 +52,18 @@ struct World {
 impl World {
     fn start() -> Self {
         let home = tempfile::tempdir().unwrap();
-        let folder = home.path();
-        let authority = Authority::new();
-        put(&folder.join("ca.crt"), &authority.pem);
-        authority.give(folder, "untorn", &["untorn.example", "127.0.0.1"], UNTIL);
-        authority.give(folder, "viewer", &["viewer.example"], UNTIL);
-        authority.give(folder, "operator", &["operator.example"], UNTIL);
-        authority.give(folder, "stranger", &["stranger.example"], UNTIL);
-        authority.give(folder, "expired", &["untorn.example", "127.0.0.1"], 2001);
-        Authority::new().give(folder, "other", &["untorn.example", "127.0.0.1"], UNTIL);
+        let dir = home.path();
+        let authority = TestCa::new();
+        write_atomically(&dir.join("ca.crt"), &authority.pem);
+        authority.issue(dir, "untorn", &["untorn.example", "127.0.0.1"], EXPIRY_YEAR);
+        authority.issue(dir, "viewer", &["viewer.example"], EXPIRY_YEAR);
+        authority.issue(dir, "operator", &["operator.example"], EXPIRY_YEAR);
+        authority.issue(dir, "stranger", &["stranger.example"], EXPIRY_YEAR);
+        authority.issue(dir, "expired", &["untorn.example", "127.0.0.1"], 2001);
+        TestCa::new().issue(dir, "other", &["untorn.example", "127.0.0.1"], EXPIRY_YEAR);
 
         let [source, replica, leader, admin, metrics] = [(); 5].map(|()| free_port());
-        let file = |name: &str| folder.join(name);
+        let file = |name: &str| dir.join(name);
         let connect =
             format!("{{ ca = {:?}, cert = {:?}, key = {:?} }}", file("ca.crt"), file("untorn.crt"), file("untorn.key"));
         let listen = |section: &str, port: u16| {
@@ -87,7 +87,7 @@ impl World {
         }
         writeln!(ends, "[replica]\nkind = \"grpc\"").unwrap();
         for number in 0..2 {
-            // The name that the certificate has beside its address.
+            // The DNS name that the certificate has in addition to its IP address.
             let named = urls(replica).replace(" }", ", server_name = \"untorn.example\" }");
             writeln!(ends, "[[replica.tablets]]\nname = \"replica-{number}\"\n{named}").unwrap();
         }
@@ -101,34 +101,34 @@ impl World {
             + &listen("metrics", metrics);
         let replicas = ["replica-0".to_owned(), "replica-1".to_owned()];
         let processes = vec![
-            Process::new(folder, "source", "tablet", &tablets(source, &names)),
-            Process::new(folder, "replica", "tablet", &tablets(replica, &replicas)),
-            Process::new(folder, "leader", "run", &leading),
-            Process::new(folder, "puller", "run", &puller),
+            Process::new(dir, "source", "tablet", &tablets(source, &names)),
+            Process::new(dir, "replica", "tablet", &tablets(replica, &replicas)),
+            Process::new(dir, "leader", "run", &leading),
+            Process::new(dir, "puller", "run", &puller),
         ];
-        let upstream = Upstream::start(vec![address(folder, "untorn", source); TABLETS]);
+        let upstream = Upstream::start(vec![address(dir, "untorn", source); TABLETS]);
         Self { authority, source, replica, leader, admin, metrics, processes, upstream, home }
     }
 
-    fn folder(&self) -> &Path {
+    fn dir(&self) -> &Path {
         self.home.path()
     }
 
-    fn told(&self) -> String {
-        self.processes.iter().map(Process::told).collect()
+    fn logs(&self) -> String {
+        self.processes.iter().map(Process::log_tail).collect()
     }
 
-    async fn until(&self, what: &str, wanted: impl Fn(&Status) -> bool) {
-        let deadline = Instant::now() + PATIENCE;
+    async fn until(&self, what: &str, condition: impl Fn(&Status) -> bool) {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
-            let status = match AdminClient::connect(address(self.folder(), "viewer", self.admin)).await {
+            let status = match AdminClient::connect(address(self.dir(), "viewer", self.admin)).await {
                 Ok(mut client) => client.status().await,
                 Err(error) => Err(error),
             };
-            if status.as_ref().is_ok_and(&wanted) {
+            if status.as_ref().is_ok_and(&condition) {
                 return;
             }
-            assert!(Instant::now() < deadline, "never: {what}\n{status:?}\n{}", self.told());
+            assert!(Instant::now() < deadline, "never: {what}\n{status:?}\n{}", self.logs());
             sleep(Duration::from_millis(50)).await;
         }
     }
@@ -139,8 +139,8 @@ impl World {
     }
 
     /// Runs a command against the leader's admin listener as `name`.
-    fn ask(&self, name: &str, arguments: &[&str]) -> Output {
-        let files = files(self.folder(), name);
+    fn run_as(&self, name: &str, arguments: &[&str]) -> Output {
+        let files = files(self.dir(), name);
         let mut command = Command::new(env!("CARGO_BIN_EXE_untorn"));
         command.args(arguments).args(["--admin", &format!("https://127.0.0.1:{}", self.admin)]);
         command.arg("--tls-ca").arg(files.ca).arg("--tls-cert").arg(files.cert).arg("--tls-key").arg(files.key);
@@ -148,26 +148,26 @@ impl World {
     }
 }
 
-/// A client's side of TLS that shows this certificate, or none.
-fn client(folder: &Path, shows: Option<&str>) -> Arc<ClientConfig> {
+/// Returns a TLS client configuration that presents the certificate named `identity`, or none.
+fn client(dir: &Path, identity: Option<&str>) -> Arc<ClientConfig> {
     let mut roots = RootCertStore::empty();
-    for authority in CertificateDer::pem_file_iter(folder.join("ca.crt")).unwrap() {
+    for authority in CertificateDer::pem_file_iter(dir.join("ca.crt")).unwrap() {
         roots.add(authority.unwrap()).unwrap();
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
     let builder = builder.with_root_certificates(roots);
-    Arc::new(match shows {
+    Arc::new(match identity {
         None => builder.with_no_client_auth(),
         Some(name) => {
-            let certificate = CertificateDer::from_pem_file(folder.join(format!("{name}.crt"))).unwrap();
-            let key = PrivateKeyDer::from_pem_file(folder.join(format!("{name}.key"))).unwrap();
+            let certificate = CertificateDer::from_pem_file(dir.join(format!("{name}.crt"))).unwrap();
+            let key = PrivateKeyDer::from_pem_file(dir.join(format!("{name}.key"))).unwrap();
             builder.with_client_auth_cert(vec![certificate], key).unwrap()
         }
     })
 }
 
-/// What a GET brings over TLS, and the server's certificate.
+/// Sends a GET request over TLS, and returns the response and the server's certificate.
 async fn get(port: u16, path: &str, client: Arc<ClientConfig>) -> io::Result<(String, CertificateDer<'static>)> {
     let tcp = TcpStream::connect(("127.0.0.1", port)).await?;
     let mut tls = TlsConnector::from(client).connect("127.0.0.1".try_into().unwrap(), tcp).await?;
@@ -179,68 +179,68 @@ async fn get(port: u16, path: &str, client: Arc<ClientConfig>) -> io::Result<(St
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_endpoint_asks_who_calls_and_what_it_may() {
+async fn every_endpoint_authenticates_and_authorizes_its_caller() {
     let world = World::start();
     world.caught_up().await;
-    let folder = world.folder();
+    let dir = world.dir();
 
     for port in [world.source, world.replica, world.leader, world.admin, world.metrics] {
-        for shows in [None, Some("other"), Some("expired")] {
-            let error = get(port, "/status", client(folder, shows)).await.expect_err("nobody is let in");
-            assert!(error.to_string().contains("alert"), "{port}, {shows:?}: {error}");
+        for identity in [None, Some("other"), Some("expired")] {
+            let error = get(port, "/status", client(dir, identity)).await.expect_err("nobody is let in");
+            assert!(error.to_string().contains("alert"), "{port}, {identity:?}: {error}");
         }
-        let (response, _) = get(port, "/livez", client(folder, Some("stranger"))).await.unwrap();
+        let (response, _) = get(port, "/livez", client(dir, Some("stranger"))).await.unwrap();
         assert!(response.starts_with("HTTP/1.1 403"), "{port}: {response}");
         let mut plain = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
         plain.write_all(b"GET /livez HTTP/1.1\r\nHost: a\r\n\r\n").await.unwrap();
         let mut response = Vec::new();
-        let _ = timeout(PATIENCE, plain.read_to_end(&mut response)).await.unwrap();
+        let _ = timeout(TIMEOUT, plain.read_to_end(&mut response)).await.unwrap();
         assert!(!response.starts_with(b"HTTP"), "{port} answers in plain text");
     }
-    let (response, _) = get(world.admin, "/status", client(folder, Some("viewer"))).await.unwrap();
+    let (response, _) = get(world.admin, "/status", client(dir, Some("viewer"))).await.unwrap();
     assert!(response.starts_with("HTTP/1.1 200") && response.contains("\"ready\":true"), "{response}");
-    let (response, _) = get(world.metrics, "/metrics", client(folder, Some("viewer"))).await.unwrap();
+    let (response, _) = get(world.metrics, "/metrics", client(dir, Some("viewer"))).await.unwrap();
     for file in ["admin.tls.cert", "admin.tls.client_ca", "leader.tls.cert", "source.tablets[0].tls.ca"] {
         let line = format!("untorn_certificate_expiry_timestamp_seconds{{certificate=\"{file}\"}} ");
         assert!(response.contains(&line), "{line} in {response}");
     }
 
-    roles(&world).await;
+    check_roles(&world).await;
 
-    // The other side is looked at, too.
-    let rogue = Authority::new();
+    // The client verifies the server's certificate too.
+    let rogue = TestCa::new();
     let elsewhere = tempfile::tempdir().unwrap();
-    put(&elsewhere.path().join("ca.crt"), &rogue.pem);
-    world.authority.give(elsewhere.path(), "viewer", &["viewer.example"], UNTIL);
+    write_atomically(&elsewhere.path().join("ca.crt"), &rogue.pem);
+    world.authority.issue(elsewhere.path(), "viewer", &["viewer.example"], EXPIRY_YEAR);
     let error = AdminClient::connect(address(elsewhere.path(), "viewer", world.admin)).await.err().unwrap().to_string();
     assert!(error.contains("certificate"), "{error}");
-    let status = world.ask("viewer", &["status", "--format", "json"]);
+    let status = world.run_as("viewer", &["status", "--format", "json"]);
     assert!(status.status.success() && status.stdout.starts_with(b"{"), "{status:?}");
-    let refused = world.ask("expired", &["status"]);
-    let told = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(!refused.status.success() && told.contains("rejects this certificate"), "{told}");
+    let refused = world.run_as("expired", &["status"]);
+    let stderr = String::from_utf8_lossy(&refused.stderr).into_owned();
+    assert!(!refused.status.success() && stderr.contains("rejects this certificate"), "{stderr}");
     let none = Command::new(env!("CARGO_BIN_EXE_untorn")).args(["status", "--admin", "https://127.0.0.1:1"]).output();
     assert!(String::from_utf8_lossy(&none.unwrap().stderr).contains("--tls-ca"));
 
     // A refused call is audited.
-    let log = world.processes[2].whole();
+    let log = world.processes[2].log();
     let line =
         log.lines().find(|line| line.contains("untorn::audit") && line.contains("viewer.example")).expect("a line");
     assert!(line.contains("AdminService/Scan") && line.contains("needs operator"), "{line}");
 }
 
-/// What each role may do, of every service.
-async fn roles(world: &World) {
-    let folder = world.folder();
+/// Checks what each role may do in every service.
+async fn check_roles(world: &World) {
+    let dir = world.dir();
     let denied = |status: tonic::Status| {
         assert_eq!(status.code(), Code::PermissionDenied, "{status}");
         assert!(status.message().contains("needs"), "{status}");
     };
 
-    let output = world.ask("viewer", &["scan", "--table", TABLE]);
-    let told = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(output.status.code() == Some(1) && told.contains("viewer.example has viewer here"), "{told}");
-    let output = world.ask("operator", &["scan", "--table", TABLE]);
+    let output = world.run_as("viewer", &["scan", "--table", TABLE]);
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(output.status.code() == Some(1) && stderr.contains("viewer.example has viewer here"), "{stderr}");
+    let output = world.run_as("operator", &["scan", "--table", TABLE]);
     let rows = String::from_utf8(output.stdout).unwrap();
     let balance = |line: &str| serde_json::from_str::<serde_json::Value>(line).unwrap()["balance"].as_i64().unwrap();
     assert_eq!(rows.lines().map(balance).sum::<i64>(), TOTAL);
@@ -253,17 +253,17 @@ async fn roles(world: &World) {
         ("operator", &["retry"], None),
         ("operator", &["log-level"], None),
     ] {
-        let output = world.ask(name, arguments);
-        let told = String::from_utf8_lossy(&output.stderr);
+        let output = world.run_as(name, arguments);
+        let stderr = String::from_utf8_lossy(&output.stderr);
         let refused = needed.map(|role| format!("this call needs {role}"));
-        assert_eq!(output.status.success(), refused.is_none(), "{name} {arguments:?}: {told}");
-        assert!(refused.is_none_or(|refused| told.contains(&refused)), "{name} {arguments:?}: {told}");
+        assert_eq!(output.status.success(), refused.is_none(), "{name} {arguments:?}: {stderr}");
+        assert!(refused.is_none_or(|refused| stderr.contains(&refused)), "{name} {arguments:?}: {stderr}");
     }
-    let mut stranger = AdminClient::connect(address(folder, "stranger", world.admin)).await.unwrap();
+    let mut stranger = AdminClient::connect(address(dir, "stranger", world.admin)).await.unwrap();
     let error = stranger.scan(TABLE, ScanAt::Safe).await.err().unwrap().to_string();
     assert!(error.contains("stranger.example has no role here"), "{error}");
 
-    let channel = |name, port| address(folder, name, port).channel().unwrap();
+    let channel = |name, port| address(dir, name, port).channel().unwrap();
     let read = || ReadRequest { tablet: "nowhere".into(), ..ReadRequest::default() };
     let mut viewer = TabletServiceClient::new(channel("viewer", world.replica));
     viewer.stats(StatsRequest { tablet: "replica-0".into() }).await.unwrap();
@@ -287,82 +287,80 @@ async fn roles(world: &World) {
     denied(operator.open_stream(OpenStreamRequest::default()).await.unwrap_err());
 }
 
-/// Calls again and again as `name`, over one connection or a new one each time, until it is told to stop; every call must
-/// be answered.
-async fn call(tablet: untorn::access::Address, anew: bool, stop: Arc<AtomicBool>, calls: Arc<AtomicU64>) {
+/// Calls the tablet repeatedly until `stop` is set, over one connection or, with `reconnect`, a new one each time. Every call must succeed.
+async fn call(tablet: untorn::access::Address, reconnect: bool, stop: Arc<AtomicBool>, calls: Arc<AtomicU64>) {
     let mut client = TabletServiceClient::new(tablet.channel().unwrap());
     while !stop.load(Ordering::Relaxed) {
-        if anew {
+        if reconnect {
             client = TabletServiceClient::new(tablet.channel().unwrap());
         }
-        let answer = client.stats(StatsRequest { tablet: "replica-0".into() }).await;
-        answer.unwrap_or_else(|status| panic!("a call was dropped: {}", untorn::proto::transport::describe(&status)));
+        let response = client.stats(StatsRequest { tablet: "replica-0".into() }).await;
+        response.unwrap_or_else(|status| panic!("a call was dropped: {}", untorn::proto::transport::describe(&status)));
         calls.fetch_add(1, Ordering::Relaxed);
         sleep(Duration::from_millis(1)).await;
     }
 }
 
-/// Waits until every caller has been answered once more, however busy the machine; panics with what a caller met, if it
-/// ended.
-async fn all_answered(load: &mut JoinSet<()>, calls: &[Arc<AtomicU64>; 2]) {
-    let answered = || calls.each_ref().map(|calls| calls.load(Ordering::Relaxed));
-    let before = answered();
-    while answered().iter().zip(before).any(|(now, before)| *now == before) {
-        if let Some(ended) = load.try_join_next() {
-            panic!("a caller ended: {:?}", ended.map_err(|error| error.to_string()));
+/// Waits until every caller has received another response, however busy the machine is. Panics with a caller's error if it exited.
+async fn until_all_progress(load: &mut JoinSet<()>, calls: &[Arc<AtomicU64>; 2]) {
+    let counts = || calls.each_ref().map(|calls| calls.load(Ordering::Relaxed));
+    let before = counts();
+    while counts().iter().zip(before).any(|(now, before)| *now == before) {
+        if let Some(result) = load.try_join_next() {
+            panic!("a caller ended: {:?}", result.map_err(|error| error.to_string()));
         }
         sleep(Duration::from_millis(1)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn certificates_and_authorities_are_rotated_and_no_call_is_dropped() {
+async fn certificates_and_cas_are_rotated_and_no_call_is_dropped() {
     let world = World::start();
-    let folder = world.folder();
+    let dir = world.dir();
     world.caught_up().await;
     let (stop, calls) = (Arc::new(AtomicBool::new(false)), [0, 0].map(|n| Arc::new(AtomicU64::new(n))));
     let mut load = JoinSet::new();
-    for (anew, calls) in [false, true].into_iter().zip(&calls) {
-        load.spawn(call(address(folder, "untorn", world.replica), anew, Arc::clone(&stop), Arc::clone(calls)));
+    for (reconnect, calls) in [false, true].into_iter().zip(&calls) {
+        load.spawn(call(address(dir, "untorn", world.replica), reconnect, Arc::clone(&stop), Arc::clone(calls)));
     }
-    all_answered(&mut load, &calls).await;
-    let mut authority = Authority::new();
-    let mut authorities = format!("{}{}", world.authority.pem, authority.pem);
-    put(&folder.join("ca.crt"), &authorities);
+    until_all_progress(&mut load, &calls).await;
+    let mut authority = TestCa::new();
+    let mut ca_bundle = format!("{}{}", world.authority.pem, authority.pem);
+    write_atomically(&dir.join("ca.crt"), &ca_bundle);
     let mut seen = Vec::new();
     for rotation in 0..ROTATIONS {
         if rotation % 10 == 9 {
-            // The next authority beside the old ones, which connections that stand go by; the certificates below are its.
-            authority = Authority::new();
-            authorities += &authority.pem;
-            put(&folder.join("ca.crt"), &authorities);
+            // Add a new CA alongside the old ones, on which existing connections rely. It issues the certificates below.
+            authority = TestCa::new();
+            ca_bundle += &authority.pem;
+            write_atomically(&dir.join("ca.crt"), &ca_bundle);
         }
-        authority.give(folder, "untorn", &["untorn.example", "127.0.0.1"], UNTIL);
-        authority.give(folder, "viewer", &["viewer.example"], UNTIL);
-        let shown = [world.source, world.replica, world.leader, world.admin, world.metrics];
-        let (_, certificate) = get(shown[rotation % 5], "/livez", client(folder, Some("viewer"))).await.unwrap();
+        authority.issue(dir, "untorn", &["untorn.example", "127.0.0.1"], EXPIRY_YEAR);
+        authority.issue(dir, "viewer", &["viewer.example"], EXPIRY_YEAR);
+        let ports = [world.source, world.replica, world.leader, world.admin, world.metrics];
+        let (_, certificate) = get(ports[rotation % 5], "/livez", client(dir, Some("viewer"))).await.unwrap();
         assert!(!seen.contains(&certificate), "rotation {rotation} is not in use");
         seen.push(certificate);
-        all_answered(&mut load, &calls).await;
+        until_all_progress(&mut load, &calls).await;
     }
     stop.store(true, Ordering::Relaxed);
-    while let Some(ended) = load.join_next().await {
-        ended.unwrap();
+    while let Some(result) = load.join_next().await {
+        result.unwrap();
     }
     assert!(calls.iter().all(|calls| calls.load(Ordering::Relaxed) > ROTATIONS as u64));
-    // The new certificates are good for new connections between the processes, too.
-    let log = world.told();
+    // The new certificates also work for new connections between the processes.
+    let log = world.logs();
     assert!(!log.contains("cannot be pulled"), "{log}");
     world.caught_up().await;
-    let (metrics, _) = get(world.metrics, "/metrics", client(folder, Some("viewer"))).await.unwrap();
+    let (metrics, _) = get(world.metrics, "/metrics", client(dir, Some("viewer"))).await.unwrap();
     let reopened = |line: &&str| line.starts_with("untorn_stream_reconnects_total{") && !line.ends_with(" 0");
     assert_eq!(metrics.lines().find(reopened), None, "a stream was opened again");
 
-    // The old authorities are taken away: who stands by one of their certificates is sent away, comes back, and goes on.
-    put(&folder.join("ca.crt"), &authority.pem);
-    let deadline = Instant::now() + PATIENCE;
-    while !world.told().contains("a connection ends: its peer is not trusted any more") {
-        assert!(Instant::now() < deadline, "connections outlive their authority\n{}", world.told());
+    // The old CAs are removed. A peer whose connection relies on one of them is disconnected, reconnects, and continues.
+    write_atomically(&dir.join("ca.crt"), &authority.pem);
+    let deadline = Instant::now() + TIMEOUT;
+    while !world.logs().contains("a connection ends: its peer is not trusted any more") {
+        assert!(Instant::now() < deadline, "connections outlive their authority\n{}", world.logs());
         sleep(Duration::from_millis(50)).await;
     }
     world.caught_up().await;

@@ -1,12 +1,10 @@
-//! `damage`: one file of a state folder is truncated, zeroed in part, written over with another part of itself, has a bit
-//! flipped, or is gone. The daemon then either comes to exactly what the source holds, or refuses by name; what it shows
-//! meanwhile is whole. Never a wrong row, a panic, or silence.
+//! `damage`: one file in the data directory is truncated, partly zeroed, overwritten with another part of itself, has a bit flipped, or is deleted. The daemon must then either converge to exactly the source's contents or stop with an explicit error, and every read in the meantime must be atomic. It must never return a wrong row, panic, or stall silently.
 
 use super::oracle::Oracle;
 use super::postgres_e2e::{Tellers, bank};
 use super::report::{Options, Report};
 use super::support::daemon::{Daemon, source_of};
-use super::support::tables::{shows, source_rows, until_equal};
+use super::support::tables::{has_visible_rows, source_rows, until_equal};
 use super::trial::{self, Counts, count};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -17,25 +15,25 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
-/// Damaged folders in CI.
-const FOLDERS: u64 = 300;
-/// Damages to copies of one folder.
-const OF_ONE: u64 = 20;
-/// How long a daemon may take to come to an end, right or refused: no property, only a bound.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Rows beside the accounts.
+/// The number of damaged directories in CI.
+const TRIALS: u64 = 300;
+/// The number of trials per seed, each on a copy of the same directory.
+const PER_SEED: u64 = 20;
+/// How long a daemon may take to recover or to stop with an error. This is a timeout, not a tested property.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// The number of filler rows, in addition to the accounts.
 const FILLER: u32 = 500;
-/// Bytes of a file that holds more than a marker does.
+/// The size in bytes above which a file is more than a marker file.
 const LARGE: u64 = 1000;
 /// The tables that are compared.
 const TABLES: [&str; 3] = ["public.accounts", "public.legs", "public.filler"];
 
-/// Runs it.
+/// Runs the campaign.
 pub fn run(options: &Options) -> Report {
-    trial::each(options, options.n.unwrap_or(FOLDERS), OF_ONE, one_folder)
+    trial::run_all(options, options.n.unwrap_or(TRIALS), PER_SEED, run_seed)
 }
 
-async fn one_folder(seed: u64, damages: u64, counts: &mut Counts) {
+async fn run_seed(seed: u64, damages: u64, counts: &mut Counts) {
     let mut rng = SmallRng::seed_from_u64(seed);
     let bank = bank(2, FILLER).await;
     let log = ["sled", "sqlite"][seed as usize % 2];
@@ -52,74 +50,74 @@ async fn one_folder(seed: u64, damages: u64, counts: &mut Counts) {
     for table in TABLES {
         until_equal(&daemon, &bank, table).await;
     }
-    // Half of the folders are left as a crash leaves them.
+    // Half of the directories are left in the state of a crash.
     if seed % 4 < 2 {
         daemon.kill();
     } else {
         assert!(daemon.terminate().success(), "it does not drain");
     }
-    let whole = daemon.data().with_extension("whole");
-    fs::rename(daemon.data(), &whole).unwrap();
+    let intact = daemon.data().with_extension("whole");
+    fs::rename(daemon.data(), &intact).unwrap();
     for _ in 0..damages {
-        copy(&whole, &daemon.data());
-        let what = damage(&daemon.data(), &mut rng, counts);
-        eprintln!("{what}");
-        let said = daemon.log().len();
+        copy(&intact, &daemon.data());
+        let description = damage(&daemon.data(), &mut rng, counts);
+        eprintln!("{description}");
+        let log_start = daemon.log().len();
         daemon.start();
-        let outcome = outcome(&mut daemon, &bank, said, &what, counts).await;
+        let outcome = outcome(&mut daemon, &bank, log_start, &description, counts).await;
         count(counts, outcome);
         fs::remove_dir_all(daemon.data()).unwrap();
     }
-    fs::rename(&whole, daemon.data()).unwrap();
+    fs::rename(&intact, daemon.data()).unwrap();
     daemon.start();
     for table in TABLES {
         until_equal(&daemon, &bank, table).await;
     }
 }
 
-/// What becomes of a daemon over a damaged folder; the process is gone afterwards.
+/// Waits until a daemon on a damaged directory recovers or stops, and returns which. The process has exited on return.
 async fn outcome(
     daemon: &mut Daemon,
     bank: &[super::support::postgres::Postgres],
-    said: usize,
-    what: &str,
+    log_start: usize,
+    description: &str,
     counts: &mut Counts,
 ) -> &'static str {
-    let folder = daemon.data().display().to_string();
-    let deadline = Instant::now() + PATIENCE;
+    let dir = daemon.data().display().to_string();
+    let deadline = Instant::now() + TIMEOUT;
     let mut oracle = Oracle::default();
     let mut expected = Vec::new();
     for table in TABLES {
         expected.push((table, source_rows(bank, table).await));
     }
     loop {
-        if let Some(ended) = daemon.has_ended() {
-            let log = daemon.log().split_off(said);
+        if let Some(exit_status) = daemon.try_wait() {
+            let log = daemon.log().split_off(log_start);
             let last = log.lines().last().unwrap_or_default();
-            assert!(matches!(ended.code(), Some(1 | 64)), "{what}: {ended}\n{log}");
-            assert!(last.contains(&folder), "{what}: it does not name the folder: {last}\n{log}");
+            assert!(matches!(exit_status.code(), Some(1 | 64)), "{description}: {exit_status}\n{log}");
+            assert!(last.contains(&dir), "{description}: it does not name the folder: {last}\n{log}");
             return "refused_at_start";
         }
         let status = daemon.status();
         let streams = status.as_ref().and_then(|status| status["streams"].as_array().cloned()).unwrap_or_default();
-        let log = daemon.log().split_off(said);
-        // What the store says of a damaged journal before it is refused by name.
+        let log = daemon.log().split_off(log_start);
+        // Ignore the panics that the store logs for a damaged journal, before the daemon stops with an explicit error.
         let panics = log.lines().filter(|line| line.contains("panicked at") && !line.contains("/fjall-"));
-        assert_eq!(panics.count(), 0, "{what}: a panic\n{log}");
+        assert_eq!(panics.count(), 0, "{description}: a panic\n{log}");
         if streams.iter().any(|stream| stream["state"] == "stopped") {
-            // Whoever reads now waits for what will not come.
+            // A read would now block forever.
             daemon.kill();
             return "stopped_by_name";
         }
         if !streams.is_empty() && streams.iter().all(|stream| stream["state"] == "running") {
-            oracle.look(daemon, bank.len(), counts);
-            let all = |at: &str| expected.iter().all(|(table, rows)| shows(daemon, table, at, rows));
+            oracle.check(daemon, bank.len(), counts);
+            let all = |at: &str| expected.iter().all(|(table, rows)| has_visible_rows(daemon, table, at, rows));
             if all("safe") && all("latest") {
                 daemon.kill();
                 return "recovered";
             }
         }
-        assert!(Instant::now() < deadline, "{what}: neither right nor refused: {status:?}\n{log}");
+        assert!(Instant::now() < deadline, "{description}: neither right nor refused: {status:?}\n{log}");
         sleep(Duration::from_millis(50)).await;
     }
 }
@@ -128,10 +126,10 @@ fn copy(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
 }
 
-/// Every file below a folder that holds something, in order.
-fn files(folder: &Path) -> Vec<PathBuf> {
+/// Returns every non-empty file under a directory, sorted.
+fn files(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(folder).unwrap() {
+    for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
             found.extend(files(&path));
@@ -143,40 +141,40 @@ fn files(folder: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Damages one file, and says how.
-fn damage(folder: &Path, rng: &mut SmallRng, counts: &mut Counts) -> String {
-    let mut files = files(folder);
+/// Damages one file, and returns a description of the damage.
+fn damage(dir: &Path, rng: &mut SmallRng, counts: &mut Counts) -> String {
+    let mut files = files(dir);
     if rng.random_bool(0.6) {
-        // Where the data is: the log, the journal, table files.
+        // Prefer the files that contain data: the log, the journal and table files.
         files.retain(|file| file.metadata().unwrap().len() > LARGE);
     }
     let path = &files[rng.random_range(0..files.len())];
-    let name = path.strip_prefix(folder).unwrap().display();
+    let name = path.strip_prefix(dir).unwrap().display();
     let file = File::options().read(true).write(true).open(path).unwrap();
     let length = file.metadata().unwrap().len();
-    // A sparse file holds something only where blocks are: mostly at its start.
+    // A sparse file has data only in its allocated blocks, mostly at its start.
     let used = length.min(file_blocks(&file) * 512).max(1);
     let at = if rng.random_bool(0.8) { rng.random_range(0..used) } else { rng.random_range(0..length) };
-    let some = rng.random_range(1..=4096.min(length - at));
+    let size = rng.random_range(1..=4096.min(length - at));
     match rng.random_range(0..5) {
         0 => {
-            let to = if rng.random_bool(0.5) { at } else { length - some };
+            let to = if rng.random_bool(0.5) { at } else { length - size };
             file.set_len(to).unwrap();
             count(counts, "truncated");
             format!("{name} of {length} bytes truncated to {to}")
         }
         1 => {
-            file.write_all_at(&vec![0; some as usize], at).unwrap();
+            file.write_all_at(&vec![0; size as usize], at).unwrap();
             count(counts, "zeroed");
-            format!("{name} of {length} bytes zeroed from {at} on, {some} bytes")
+            format!("{name} of {length} bytes zeroed from {at} on, {size} bytes")
         }
         2 => {
-            let mut bytes = vec![0; some as usize];
+            let mut bytes = vec![0; size as usize];
             file.read_exact_at(&mut bytes, at).unwrap();
             let to = if rng.random_bool(0.5) { length } else { rng.random_range(0..used) };
             file.write_all_at(&bytes, to).unwrap();
             count(counts, "duplicated");
-            format!("{name} of {length} bytes: {some} bytes at {at} written again at {to}")
+            format!("{name} of {length} bytes: {size} bytes at {at} written again at {to}")
         }
         3 => {
             let mut byte = [0];

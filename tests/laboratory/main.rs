@@ -1,5 +1,4 @@
-//! The crash laboratory: campaigns over real processes, real disks and real PostgreSQL servers, one file each. The product
-//! is the ordinary binary; servers, daemons and disks are those of the integration tests.
+//! The crash laboratory: campaigns with real processes, real disks and real PostgreSQL servers, one per file. They run the ordinary binary, and use the integration tests' helpers for servers, daemons and disks.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a campaign that cannot set itself up has failed")]
 
@@ -15,7 +14,7 @@ mod syscalls;
 mod trial;
 mod upgrade;
 
-// What the laboratory shares with the integration tests, which use all of it.
+// Modules that are shared with the integration tests.
 #[allow(dead_code, unused_imports, reason = "the integration tests use the rest")]
 #[path = "../it/log_owners.rs"]
 mod log_owners;
@@ -56,11 +55,11 @@ const CAMPAIGNS: &[Campaign] = &[
 ];
 
 fn main() -> ExitCode {
-    // This program is its own child where a process is needed that dies by the power cut.
+    // The program runs itself as a child when a campaign needs a process that dies in the power cut.
     if std::env::args().nth(1).as_deref() == Some(power_cut::APPENDER) {
         tokio::runtime::Runtime::new().unwrap().block_on(power_cut::append());
         return ExitCode::SUCCESS;
     }
-    trial::note_panics();
+    trial::record_panics();
     report::main(CAMPAIGNS)
 }

@@ -1,6 +1,4 @@
-//! `network`: the daemon reaches its source's servers and its replica tablets through proxies, which fail while money
-//! moves; and processes at either end stand still (SIGSTOP). No read is torn meanwhile, and once it is healed the replica
-//! comes to the source by itself.
+//! `network`: the daemon reaches its source servers and replica tablets through proxies, which fail while money is transferred. Processes at either end are also paused (SIGSTOP). No read may be torn, and once the fault is healed the replica must catch up by itself.
 
 use super::oracle::Oracle;
 use super::postgres_e2e::{Tellers, bank};
@@ -19,16 +17,16 @@ use tokio::time::sleep;
 /// The kinds of faults.
 const KINDS: [&str; 8] =
     ["cut_at_byte", "reset", "blackhole", "bandwidth", "delay", "daemon_stopped", "walsender_stopped", "half_open"];
-/// Each kind in CI.
-const OF_EACH: u64 = 2;
+/// The number of faults of each kind in CI.
+const PER_KIND: u64 = 2;
 
-/// Runs it. `--n` is the number of faults.
+/// Runs the campaign. `--n` is the number of faults.
 pub fn run(options: &Options) -> Report {
     let kinds = KINDS.len() as u64;
-    trial::each(options, options.n.unwrap_or(kinds * OF_EACH), kinds, one_daemon)
+    trial::run_all(options, options.n.unwrap_or(kinds * PER_KIND), kinds, run_seed)
 }
 
-async fn one_daemon(seed: u64, faults: u64, counts: &mut Counts) {
+async fn run_seed(seed: u64, faults: u64, counts: &mut Counts) {
     let mut rng = SmallRng::seed_from_u64(seed);
     let bank = bank(2, 500).await;
     let (_tablets, tablets_port) = Daemon::tablets(&["r1", "r2"]);
@@ -53,7 +51,7 @@ async fn one_daemon(seed: u64, faults: u64, counts: &mut Counts) {
     let mut oracle = Oracle::default();
     for number in 0..faults {
         let kind = KINDS[(number % KINDS.len() as u64) as usize];
-        // A connection that is dead for good shows only after a minute: the first seeds try it once on each kind of link.
+        // A half-open connection takes a minute to detect, so the first seeds try it once on each kind of link.
         let link = if kind == "half_open" { seed as usize % links.len() } else { rng.random_range(0..links.len()) };
         eprintln!("{kind} on link {link}");
         let fault = match kind {
@@ -66,38 +64,38 @@ async fn one_daemon(seed: u64, faults: u64, counts: &mut Counts) {
             _ => Fault::None,
         };
         let slot = ["shard_a", "shard_b"][link % 2];
-        let lasts = Duration::from_millis(rng.random_range(500..2_500));
+        let duration = Duration::from_millis(rng.random_range(500..2_500));
         match kind {
             "daemon_stopped" => {
                 daemon.signal("STOP");
-                sleep(lasts).await;
+                sleep(duration).await;
                 daemon.signal("CONT");
             }
             "walsender_stopped" => {
                 bank[link % 2].signal_walsender(slot, "STOP").await;
-                sleep(lasts).await;
+                sleep(duration).await;
                 bank[link % 2].signal_walsender(slot, "CONT").await;
             }
             _ => {
-                links[link].fail(fault);
-                // Whoever reads may wait until it is healed.
+                links[link].set_fault(fault);
+                // A read may block until the fault is healed, so heal it in another task.
                 let link = Arc::clone(&links[link]);
                 let healed = tokio::spawn(async move {
-                    sleep(lasts).await;
-                    link.fail(Fault::None);
+                    sleep(duration).await;
+                    link.set_fault(Fault::None);
                 });
-                oracle.look(&daemon, bank.len(), counts);
+                oracle.check(&daemon, bank.len(), counts);
                 healed.await.unwrap();
             }
         }
-        // What the servers hold now arrives, although the load goes on.
+        // What the servers contain now must arrive, even though the load continues.
         let fence = format!("after fault {number}");
         for (server, postgres) in bank.iter().enumerate() {
             postgres.execute(&format!("INSERT INTO legs VALUES ('{fence} on {server}', {server}, 1)")).await;
         }
         let arrived = |rows: &String| rows.matches(&fence).count() == bank.len();
         daemon.until(&fence, || daemon.scan("public.legs", "safe", "csv").ok().filter(arrived)).await;
-        oracle.look(&daemon, bank.len(), counts);
+        oracle.check(&daemon, bank.len(), counts);
         count(counts, kind);
     }
     *counts.entry("transfers").or_default() += tellers.stop().await;

@@ -1,43 +1,42 @@
-//! What every read of a replica of the bank must show, whatever happened to it: all accounts with all the money, whole
-//! transfers, and at an older time what was shown there before.
+//! The checks on every read of the bank's replica, whatever the faults: all accounts and all the money are there, transfers are atomic, and a read at an earlier time returns what it returned before.
 
 use super::postgres_e2e::audit;
 use super::support::daemon::Daemon;
 use super::trial::{Counts, count};
 use std::collections::BTreeMap;
 
-/// Older states that are read again.
+/// The number of earlier states that are read again.
 const REMEMBERED: usize = 8;
 
-/// What readers have been shown so far.
+/// The results of earlier reads.
 #[derive(Default)]
 pub struct Oracle {
-    /// The accounts at a safe time.
-    shown: BTreeMap<u64, String>,
+    /// The accounts at each safe time that was read.
+    states: BTreeMap<u64, String>,
 }
 
 impl Oracle {
-    /// Reads wherever the daemon answers, and judges what it shows.
-    pub fn look(&mut self, daemon: &Daemon, servers: usize, counts: &mut Counts) {
+    /// Reads the replica if the daemon responds, and checks the results.
+    pub fn check(&mut self, daemon: &Daemon, servers: usize, counts: &mut Counts) {
         *counts.entry("scans").or_default() += audit(daemon, servers);
         let Some(safe) = daemon.status().and_then(|status| status["safe_time"].as_str()?.parse().ok()) else { return };
-        if let Some((newest, _)) = self.shown.last_key_value() {
+        if let Some((newest, _)) = self.states.last_key_value() {
             assert!(safe >= *newest, "safe time went back from {newest} to {safe}");
         }
-        for time in self.shown.keys().copied().chain([safe]).collect::<Vec<_>>() {
+        for time in self.states.keys().copied().chain([safe]).collect::<Vec<_>>() {
             match daemon.scan("public.accounts", &time.to_string(), "csv") {
                 Ok(rows) => {
-                    let before = self.shown.entry(time).or_insert_with(|| rows.clone());
+                    let before = self.states.entry(time).or_insert_with(|| rows.clone());
                     assert_eq!(*before, rows, "at {time} another state is shown than before");
                     count(counts, "scans_of_older_times");
                 }
-                // It is starting or ending.
-                Err(_) if self.shown.contains_key(&time) => count(counts, "older_times_not_shown"),
+                // The daemon is starting or shutting down.
+                Err(_) if self.states.contains_key(&time) => count(counts, "older_times_not_shown"),
                 Err(_) => {}
             }
         }
-        while self.shown.len() > REMEMBERED {
-            self.shown.pop_first();
+        while self.states.len() > REMEMBERED {
+            self.states.pop_first();
         }
     }
 }

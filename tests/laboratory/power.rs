@@ -1,6 +1,4 @@
-//! `power`: the power goes off (`EXT4_IOC_SHUTDOWN` on a loop-mounted ext4, both flags) while a log is appended to, while
-//! tablets store and apply, and while the whole daemon replicates, in a fifth of the cuts right after a `kill -9`. Nothing
-//! that was acknowledged, to whomever, is missing afterwards.
+//! `power`: simulates a power cut (`EXT4_IOC_SHUTDOWN` on a loop-mounted ext4, with both flags) while a log is appended to, while tablets store and apply, and while the daemon replicates. A fifth of the daemon's cuts come right after a `kill -9`. Nothing that was acknowledged may be missing afterward.
 
 use super::loop_disk::{Cut, LoopDisk};
 use super::oracle::Oracle;
@@ -15,28 +13,28 @@ use rand::{Rng, SeedableRng};
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// Cuts in CI.
+/// The number of power cuts in CI.
 const CUTS: u64 = 40;
-/// Cuts of one disk.
-const OF_ONE: u64 = 10;
+/// The number of power cuts per seed, all on one disk.
+const PER_SEED: u64 = 10;
 
-/// Runs it.
+/// Runs the campaign.
 pub fn run(options: &Options) -> Report {
-    trial::each(options, options.n.unwrap_or(CUTS), OF_ONE, one_disk)
+    trial::run_all(options, options.n.unwrap_or(CUTS), PER_SEED, run_seed)
 }
 
-async fn one_disk(seed: u64, cuts: u64, counts: &mut Counts) {
-    let what = ["cuts_of_sled", "cuts_of_sqlite", "cuts_of_tablets", "cuts_of_the_daemon"][(seed % 4) as usize];
+async fn run_seed(seed: u64, cuts: u64, counts: &mut Counts) {
+    let counter = ["cuts_of_sled", "cuts_of_sqlite", "cuts_of_tablets", "cuts_of_the_daemon"][(seed % 4) as usize];
     match seed % 4 {
         0 => power_cut::cut_power("sled", seed, cuts).await,
         1 => power_cut::cut_power("sqlite", seed, cuts).await,
         2 => power_cut_tablet::cut_power(seed, cuts).await,
-        _ => the_daemon(seed, cuts, counts).await,
+        _ => cut_daemon_power(seed, cuts, counts).await,
     }
-    *counts.entry(what).or_default() += cuts;
+    *counts.entry(counter).or_default() += cuts;
 }
 
-async fn the_daemon(seed: u64, cuts: u64, counts: &mut Counts) {
+async fn cut_daemon_power(seed: u64, cuts: u64, counts: &mut Counts) {
     let mut rng = SmallRng::seed_from_u64(seed);
     let bank = bank(2, 500).await;
     let disk = LoopDisk::new(512 << 20);
@@ -50,18 +48,18 @@ async fn the_daemon(seed: u64, cuts: u64, counts: &mut Counts) {
     for cut in 0..cuts {
         daemon.start();
         daemon.until_ready().await;
-        oracle.look(&daemon, bank.len(), counts);
+        oracle.check(&daemon, bank.len(), counts);
         let switch = disk.power_switch(if cut % 2 == 0 { Cut::NothingFlushed } else { Cut::JournalFlushed });
         if rng.random_bool(0.2) {
-            // What it recovers stands in the kernel's memory only, unless it sees to it.
+            // What the daemon recovers is only in the page cache, unless it syncs it.
             daemon.kill();
             daemon.start();
             count(counts, "cuts_after_a_kill");
         }
         sleep(Duration::from_millis(rng.random_range(0..500))).await;
         switch.cut();
-        let ended = daemon.ended().await;
-        assert_eq!(ended.code(), Some(1), "an I/O error is final: {}", daemon.log());
+        let exit_status = daemon.until_exit().await;
+        assert_eq!(exit_status.code(), Some(1), "an I/O error is final: {}", daemon.log());
         disk.mount_again();
     }
     daemon.start();
@@ -70,6 +68,6 @@ async fn the_daemon(seed: u64, cuts: u64, counts: &mut Counts) {
     for table in ["public.accounts", "public.legs", "public.filler"] {
         until_equal(&daemon, &bank, table).await;
     }
-    oracle.look(&daemon, bank.len(), counts);
+    oracle.check(&daemon, bank.len(), counts);
     assert!(daemon.terminate().success(), "it does not drain");
 }

@@ -1,4 +1,4 @@
-//! A small TCP proxy that fails in the ways in which networks do.
+//! A small TCP proxy that injects network faults.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,38 +11,38 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-/// What the proxy does to what passes.
+/// A fault that the proxy applies to its traffic.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fault {
-    /// Nothing.
+    /// No fault.
     None,
-    /// Each connection ends after so many bytes in either direction.
+    /// Closes each connection after this many bytes, counting both directions.
     CutAt(u64),
-    /// Nothing passes towards the client any more, and nobody is told; for connections of now also after it is healed.
+    /// Silently drops all data to the client. Existing connections stay broken after the fault is healed.
     HalfOpen,
-    /// Every connection is reset, and new ones, too.
+    /// Resets every connection, including new ones.
     Reset,
-    /// Nothing passes either way, and nobody is told, until it is healed.
+    /// Silently blocks both directions until the fault is healed.
     Blackhole,
-    /// So many bytes a second.
+    /// Limits the bandwidth, in bytes per second.
     Bandwidth(u64),
-    /// Everything comes so much later.
+    /// Delays all data.
     Delay(Duration),
 }
 
-/// A proxy on a port of its own. Dropping it ends every connection.
+/// A proxy that listens on its own port. Dropping it closes every connection.
 pub struct Proxy {
-    /// Where it listens, on 127.0.0.1.
+    /// The port that it listens on, at 127.0.0.1.
     pub port: u16,
     fault: watch::Sender<Fault>,
     task: JoinHandle<()>,
 }
 
 impl Proxy {
-    /// A proxy to a port on 127.0.0.1.
+    /// Starts a proxy to a port on 127.0.0.1.
     pub async fn to(port: u16) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let own = listener.local_addr().unwrap().port();
+        let listen_port = listener.local_addr().unwrap().port();
         let (fault, faults) = watch::channel(Fault::None);
         let task = tokio::spawn(async move {
             loop {
@@ -50,11 +50,11 @@ impl Proxy {
                 tokio::spawn(connection(client, SocketAddr::from(([127, 0, 0, 1], port)), faults.clone()));
             }
         });
-        Self { port: own, fault, task }
+        Self { port: listen_port, fault, task }
     }
 
-    /// From here on it fails so.
-    pub fn fail(&self, fault: Fault) {
+    /// Sets the current fault.
+    pub fn set_fault(&self, fault: Fault) {
         self.fault.send_replace(fault);
     }
 }
@@ -82,7 +82,7 @@ async fn connection(client: TcpStream, to: SocketAddr, faults: watch::Receiver<F
     }
 }
 
-/// Passes on what comes; whether its end is a reset.
+/// Forwards data in one direction. Returns whether the connection should end with a reset.
 async fn pump(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
@@ -95,7 +95,7 @@ async fn pump(
     loop {
         let fault = *faults.borrow_and_update();
         dead |= fault == Fault::HalfOpen && down;
-        let mut most = buffer.len();
+        let mut limit = buffer.len();
         match fault {
             Fault::Reset => return true,
             Fault::Blackhole => {
@@ -104,11 +104,11 @@ async fn pump(
                 }
                 continue;
             }
-            Fault::CutAt(at) => most = most.min(at.saturating_sub(passed.load(Ordering::Relaxed)) as usize),
-            Fault::Bandwidth(bytes) => most = most.min((bytes / 20).max(1) as usize),
+            Fault::CutAt(at) => limit = limit.min(at.saturating_sub(passed.load(Ordering::Relaxed)) as usize),
+            Fault::Bandwidth(bytes) => limit = limit.min((bytes / 20).max(1) as usize),
             Fault::None | Fault::HalfOpen | Fault::Delay(_) => {}
         }
-        if most == 0 {
+        if limit == 0 {
             return false;
         }
         let read = tokio::select! {
@@ -117,7 +117,7 @@ async fn pump(
                 Ok(()) => continue,
                 Err(_) => return false,
             },
-            read = from.read(&mut buffer[..most]) => read,
+            read = from.read(&mut buffer[..limit]) => read,
         };
         let Ok(read @ 1..) = read else { return false };
         match fault {

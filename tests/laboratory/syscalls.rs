@@ -1,11 +1,9 @@
-//! `crashpoints` and `io`: the daemon works through a fixed load while one of its system calls on the data folder, the
-//! so-manyth of a thread since its start, kills it, fails, is slow, or writes less than it should. `strace` does it to the ordinary binary. After
-//! one restart at most, everything is there; an error is final, and is said with the folder's name.
+//! `crashpoints` and `io`: the daemon processes a fixed load while one of its system calls on the data directory (the nth of a thread since startup) kills it, fails, is slow, or writes short. `strace` injects the fault into the ordinary binary. After at most one restart, all data must be there. An I/O error must be fatal, and its message must name the directory.
 
 use super::oracle::Oracle;
 use super::postgres_e2e::bank;
 use super::report::{Options, Report};
-use super::support::daemon::{Daemon, PATIENCE, source_of};
+use super::support::daemon::{Daemon, WAIT_TIMEOUT, source_of};
 use super::support::postgres::Postgres;
 use super::support::tables::until_equal;
 use super::trial::{self, Counts, count};
@@ -14,22 +12,21 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
-/// Crash points in CI: every fifth of the load's calls.
+/// The number of crash points in CI: every fifth of the load's calls.
 const CRASHES: u64 = 20;
-/// Failing calls in CI.
+/// The number of failing calls in CI.
 const FAILURES: u64 = 60;
-/// Points of one folder. A thread makes about a hundred calls for the load: five seeds in a row crash it at every one, and
-/// twenty let each of them fail in each way.
-const OF_ONE: u64 = 20;
-/// Every so-manyth call of a seed.
+/// The number of fault points per seed. A thread makes about a hundred calls for the load, so five consecutive seeds crash it at every call, and twenty make each call fail in each way.
+const PER_SEED: u64 = 20;
+/// The distance between the calls that one seed tests.
 const STEP: u64 = 5;
-/// Transfers of the load.
+/// The number of transfers in the load.
 const TRANSFERS: u64 = 8;
-/// The calls that change what a folder holds.
+/// The system calls that modify a directory's contents.
 const CALLS: &str = "write,pwrite64,writev,pwritev,fsync,fdatasync,sync_file_range,ftruncate,fallocate,rename,renameat,\
                      renameat2,unlink,unlinkat,mkdir";
 
-/// What becomes of a call.
+/// The fault that is injected into a call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Fault {
     Killed,
@@ -41,19 +38,19 @@ enum Fault {
 
 /// Runs `crashpoints`.
 pub fn crashpoints(options: &Options) -> Report {
-    trial::each(options, options.n.unwrap_or(CRASHES), OF_ONE, async |seed, points, counts| {
-        one_folder(seed, points, &[Fault::Killed], counts).await;
+    trial::run_all(options, options.n.unwrap_or(CRASHES), PER_SEED, async |seed, points, counts| {
+        run_seed(seed, points, &[Fault::Killed], counts).await;
     })
 }
 
 /// Runs `io`.
 pub fn io(options: &Options) -> Report {
-    trial::each(options, options.n.unwrap_or(FAILURES), OF_ONE, async |seed, points, counts| {
-        one_folder(seed, points, &[Fault::Eio, Fault::Enospc, Fault::Slow, Fault::Short], counts).await;
+    trial::run_all(options, options.n.unwrap_or(FAILURES), PER_SEED, async |seed, points, counts| {
+        run_seed(seed, points, &[Fault::Eio, Fault::Enospc, Fault::Slow, Fault::Short], counts).await;
     })
 }
 
-async fn one_folder(seed: u64, points: u64, faults: &[Fault], counts: &mut Counts) {
+async fn run_seed(seed: u64, points: u64, faults: &[Fault], counts: &mut Counts) {
     let bank = bank(2, 500).await;
     let log = ["sled", "sqlite"][seed as usize % 2];
     let mut daemon = Daemon::new(&format!("{}[log]\nkind = \"{log}\"\n", source_of(&bank)));
@@ -64,28 +61,28 @@ async fn one_folder(seed: u64, points: u64, faults: &[Fault], counts: &mut Count
     for point in 0..points {
         let fault = faults[((point + seed / STEP) % faults.len() as u64) as usize];
         let call = 1 + seed % STEP + point * STEP;
-        let said = daemon.log().len();
-        let before = format!("{fault:?} at call {call}");
+        let log_start = daemon.log().len();
+        let context = format!("{fault:?} at call {call}");
         daemon.start_under(&wrapper(fault, call, &daemon.data()));
         let transfer = format!("{seed}-{point}");
-        let ended = load(&mut daemon, &bank, &transfer).await;
-        let told = daemon.log().split_off(said);
-        assert!(!told.contains("panicked at"), "{before}: a panic\n{told}");
-        let what = match ended.map(|ended| ended.code()) {
+        let exit_status = load(&mut daemon, &bank, &transfer).await;
+        let output = daemon.log().split_off(log_start);
+        assert!(!output.contains("panicked at"), "{context}: a panic\n{output}");
+        let outcome = match exit_status.map(|ended| ended.code()) {
             Some(None) if fault == Fault::Killed => "killed",
             Some(Some(1)) if fault != Fault::Killed => {
-                let last = told.lines().last().unwrap_or_default();
-                let named = last.contains(&daemon.data().display().to_string());
-                assert!(named, "{before}: it does not name the folder: {last}\n{told}");
+                let last = output.lines().last().unwrap_or_default();
+                let names_dir = last.contains(&daemon.data().display().to_string());
+                assert!(names_dir, "{context}: it does not name the folder: {last}\n{output}");
                 "ended_by_name"
             }
-            Some(code) => panic!("{before}: it ended with {code:?}\n{told}"),
+            Some(code) => panic!("{context}: it ended with {code:?}\n{output}"),
             None => {
                 daemon.kill();
                 "went_on"
             }
         };
-        count(counts, what);
+        count(counts, outcome);
         let kind = match fault {
             Fault::Killed => "kills",
             Fault::Eio => "EIO",
@@ -95,8 +92,8 @@ async fn one_folder(seed: u64, points: u64, faults: &[Fault], counts: &mut Count
         };
         count(counts, kind);
         daemon.start();
-        daemon.until(&format!("{transfer} after {before}"), || shows(&daemon, &transfer)).await;
-        oracle.look(&daemon, bank.len(), counts);
+        daemon.until(&format!("{transfer} after {context}"), || find_transfer(&daemon, &transfer)).await;
+        oracle.check(&daemon, bank.len(), counts);
         daemon.kill();
     }
     daemon.start();
@@ -105,7 +102,7 @@ async fn one_folder(seed: u64, points: u64, faults: &[Fault], counts: &mut Count
     }
 }
 
-/// Moves money, and waits until all of it is shown or the daemon has ended.
+/// Runs transfers, and waits until they are all visible or the daemon has exited.
 async fn load(daemon: &mut Daemon, bank: &[Postgres], transfer: &str) -> Option<std::process::ExitStatus> {
     for number in 0..=TRANSFERS {
         let name = if number == TRANSFERS { transfer.to_owned() } else { format!("{transfer}.{number}") };
@@ -122,12 +119,12 @@ async fn load(daemon: &mut Daemon, bank: &[Postgres], transfer: &str) -> Option<
             postgres.execute(&format!("COMMIT PREPARED '{name}'")).await;
         }
     }
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
-        if let Some(ended) = daemon.has_ended() {
-            return Some(ended);
+        if let Some(exit_status) = daemon.try_wait() {
+            return Some(exit_status);
         }
-        if shows(daemon, transfer).is_some() {
+        if find_transfer(daemon, transfer).is_some() {
             return None;
         }
         assert!(Instant::now() < deadline, "neither shown nor ended\n{}", daemon.log());
@@ -135,12 +132,12 @@ async fn load(daemon: &mut Daemon, bank: &[Postgres], transfer: &str) -> Option<
     }
 }
 
-fn shows(daemon: &Daemon, transfer: &str) -> Option<()> {
+fn find_transfer(daemon: &Daemon, transfer: &str) -> Option<()> {
     let rows = daemon.scan("public.legs", "safe", "csv").ok()?;
     (rows.lines().filter(|row| row.starts_with(&format!("{transfer},"))).count() == 2).then_some(())
 }
 
-/// What runs the daemon so that this call of it on its folder fails.
+/// Returns the wrapper command that injects the fault into the daemon's `call`th system call on its data directory.
 fn wrapper(fault: Fault, call: u64, data: &Path) -> Vec<String> {
     let inject = match fault {
         Fault::Killed => format!("signal=KILL:when={call}"),
@@ -148,8 +145,8 @@ fn wrapper(fault: Fault, call: u64, data: &Path) -> Vec<String> {
         Fault::Enospc => format!("error=ENOSPC:when={call}..{}", call + 3),
         Fault::Slow => format!("delay_enter=500000:when={call}..{}", call + 5),
         Fault::Short => {
-            // Writes behind this place are cut short, then refused.
-            let largest = paths(data).iter().filter_map(|path| path.metadata().ok()).map(|of| of.blocks() * 512).max();
+            // Writes past this offset are cut short, then rejected.
+            let largest = paths(data).iter().filter_map(|path| path.metadata().ok()).map(|metadata| metadata.blocks() * 512).max();
             let limit = largest.unwrap_or_default() + call * 97;
             return ["env", "--ignore-signal=XFSZ", "prlimit", &format!("--fsize={limit}")].map(str::to_owned).into();
         }
@@ -161,10 +158,10 @@ fn wrapper(fault: Fault, call: u64, data: &Path) -> Vec<String> {
     strace
 }
 
-/// Everything in a folder, itself included.
-fn paths(folder: &Path) -> Vec<PathBuf> {
-    let mut found = vec![folder.to_owned()];
-    for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {
+/// Returns a directory and everything under it.
+fn paths(dir: &Path) -> Vec<PathBuf> {
+    let mut found = vec![dir.to_owned()];
+    for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         let path = entry.path();
         found.extend(if path.is_dir() { paths(&path) } else { vec![path] });
     }

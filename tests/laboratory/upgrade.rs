@@ -1,5 +1,4 @@
-//! `upgrade`: an older program is killed while money moves, and this one takes over its folders, and is killed, too. For each kind of
-//! replica and log, no read is torn, none goes back, and in the end the replica is the source.
+//! `upgrade`: an older version is killed while money is transferred; then this version takes over its directories and is killed too. For each kind of replica and log, no read may be torn or go back in time, and in the end the replica must equal the source.
 
 use super::oracle::Oracle;
 use super::postgres_e2e::{ACCOUNTS, Tellers, bank};
@@ -13,16 +12,16 @@ use rand::{Rng, SeedableRng};
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// Where `tests/upgrade` says which program is the older one.
+/// The environment variable in which `tests/upgrade` passes the path of the older program.
 const OLD: &str = "UNTORN_OLD";
-/// Rows beside the accounts.
+/// The number of filler rows, in addition to the accounts.
 const FILLER: u32 = 5_000;
-/// Kills of either program.
+/// The number of kills of each version.
 const KILLS: u64 = 3;
-/// Longest time until one comes.
+/// The maximum time between two kills.
 const RUNNING_MS: u64 = 1_500;
 
-/// Where rows go.
+/// The kind of replica.
 #[derive(Clone, Copy, Debug)]
 enum Replica {
     Embedded,
@@ -30,7 +29,7 @@ enum Replica {
     Postgres,
 }
 
-/// What an installation may be: each kind of replica, each kind of log.
+/// The installations that are tested, which cover each kind of replica and of log.
 const KINDS: [(Replica, &str); 4] = [
     (Replica::Embedded, "sled"),
     (Replica::Embedded, "sqlite"),
@@ -38,20 +37,20 @@ const KINDS: [(Replica, &str); 4] = [
     (Replica::Postgres, "sqlite"),
 ];
 
-/// Runs it: `--n` is the number of upgrades, by default one of each kind.
+/// Runs the campaign. `--n` is the number of upgrades, by default one of each kind.
 pub fn run(options: &Options) -> Report {
     let old = std::env::var(OLD).expect("tests/upgrade OLD_PROGRAM runs this campaign, and names the older program");
-    // It stands where the program of today would.
+    // A wrapper that runs the older program in place of the current one.
     let old = ["sh", "-c", "old=$1; shift 2; exec \"$old\" \"$@\"", "sh", &old].map(str::to_owned);
     let one = async |seed: u64, _: u64, counts: &mut Counts| {
         let kind = KINDS[seed as usize % KINDS.len()];
-        options.say(&format!("seed {seed}: {kind:?}"));
-        one_installation(seed, kind, &old, counts).await;
+        options.log(&format!("seed {seed}: {kind:?}"));
+        run_seed(seed, kind, &old, counts).await;
     };
-    trial::each(options, options.n.unwrap_or(KINDS.len() as u64), 1, one)
+    trial::run_all(options, options.n.unwrap_or(KINDS.len() as u64), 1, one)
 }
 
-async fn one_installation(seed: u64, (replica, log): (Replica, &str), old: &[String], counts: &mut Counts) {
+async fn run_seed(seed: u64, (replica, log): (Replica, &str), old: &[String], counts: &mut Counts) {
     let mut rng = SmallRng::seed_from_u64(seed);
     let bank = bank(2, FILLER).await;
     let log = format!("[log]\nkind = \"{log}\"\n");
@@ -76,7 +75,7 @@ async fn one_installation(seed: u64, (replica, log): (Replica, &str), old: &[Str
 
     daemon.start_under(old);
     daemon.until_ready().await;
-    oracle.look(&daemon, bank.len(), counts);
+    oracle.check(&daemon, bank.len(), counts);
     for _ in 0..KILLS {
         sleep(Duration::from_millis(rng.random_range(0..RUNNING_MS))).await;
         daemon.kill();
@@ -85,7 +84,7 @@ async fn one_installation(seed: u64, (replica, log): (Replica, &str), old: &[Str
     }
     sleep(Duration::from_millis(rng.random_range(0..RUNNING_MS))).await;
     daemon.kill();
-    // As docs/operations.md says: tablet servers before the applier.
+    // As docs/operations.md says, upgrade the tablet servers before the applier.
     if let Some(server) = &mut tablets {
         server.kill();
         server.start();
@@ -98,7 +97,7 @@ async fn one_installation(seed: u64, (replica, log): (Replica, &str), old: &[Str
         count(counts, "kills_of_the_newer");
     }
     daemon.until_ready().await;
-    oracle.look(&daemon, bank.len(), counts);
+    oracle.check(&daemon, bank.len(), counts);
     *counts.entry("transfers").or_default() += tellers.stop().await;
     for table in ["public.accounts", "public.legs", "public.filler"] {
         until_equal(&daemon, &bank, table).await;

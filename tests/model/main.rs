@@ -1,7 +1,4 @@
-//! `model`: every order of events that a small universe allows, checked by `stateright`. Two source tablets, two replica
-//! tablets, three transactions of which one is aborted; what the streams carry arrives in every order, twice, and again under
-//! an old epoch; the leader and the tablets die at any moment. The leader is the product's own coordinator, recovered from
-//! its snapshot: only the world around it is a model. Then mistakes are planted, each of which must be found.
+//! `model`: checks every order of events in a small universe with `stateright`. There are two source tablets, two replica tablets, and three transactions, one of which aborts. The streams' records arrive in every order, twice, and again with an old epoch, and the leader and the tablets crash at any time. The leader is the product's own coordinator, recovered from its snapshot; only its environment is modeled. Then bugs are planted, and each must be found.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a campaign that cannot set itself up has failed")]
 
@@ -23,10 +20,10 @@ use std::process::ExitCode;
 use untorn::planted::Bug;
 use world::Protocol;
 
-/// Deaths of the leader in one history, in CI.
-const DEATHS: u64 = 1;
+/// The number of leader crashes per history in CI.
+const CRASHES: u64 = 1;
 
-/// Mistakes in the rules that the model is about.
+/// Planted bugs in the rules that the model covers.
 const BUGS: [Bug; 7] = [
     Bug::GateWithoutOne,
     Bug::AbortIsCommit,
@@ -41,33 +38,33 @@ fn main() -> ExitCode {
     report::main(&[("model", run)])
 }
 
-/// Runs it; `--n` is how often the leader may die in one history.
+/// Runs the campaign. `--n` is how often the leader may crash in one history.
 fn run(options: &Options) -> Report {
-    let deaths = options.n.unwrap_or(DEATHS);
-    let protocol = Protocol { deaths, bug: None };
+    let crashes = options.n.unwrap_or(CRASHES);
+    let protocol = Protocol { crashes, bug: None };
     let cores = std::thread::available_parallelism().map_or(2, usize::from);
     let checker =
         protocol.checker().threads(cores).spawn_dfs().join_and_report(&mut WriteReporter::new(&mut std::io::stderr()));
-    let replay = format!("tests/prove model --n {deaths}");
+    let replay = format!("tests/prove model --n {crashes}");
     let failures = checker.discoveries().into_iter().map(|(property, path)| {
         let steps: Vec<String> = path.into_actions().iter().map(|action| format!("{action:?}")).collect();
         (format!("{property} does not hold after {} steps: {}", steps.len(), steps.join("; ")), replay.clone())
     });
-    let mut report = Report { n: deaths, failures: failures.collect(), ..Report::default() };
+    let mut report = Report { n: crashes, failures: failures.collect(), ..Report::default() };
     report.exercised.insert("states".into(), json!(checker.unique_state_count()));
     report.exercised.insert("transitions".into(), json!(checker.state_count()));
     report.exercised.insert("longest_history".into(), json!(checker.max_depth()));
-    options.say(&format!("{} states, {} transitions", checker.unique_state_count(), checker.state_count()));
+    options.log(&format!("{} states, {} transitions", checker.unique_state_count(), checker.state_count()));
     let mut found = Map::new();
-    // A panic is a property that does not hold, and with a mistake planted there are many.
+    // Silence panics: each is a property violation, and a planted bug causes many.
     std::panic::set_hook(Box::new(|_| {}));
     for bug in BUGS {
-        let protocol = Protocol { deaths, bug: Some(bug) };
+        let protocol = Protocol { crashes, bug: Some(bug) };
         let checker = protocol.checker().finish_when(HasDiscoveries::Any).threads(cores).spawn_dfs().join();
         match checker.discoveries().into_iter().next() {
             Some((property, path)) => {
                 let steps = path.into_actions().len();
-                options.say(&format!("{bug:?}: found after {} states: {property}", checker.unique_state_count()));
+                options.log(&format!("{bug:?}: found after {} states: {property}", checker.unique_state_count()));
                 found.insert(format!("{bug:?}"), json!({ "property": property, "steps": steps }));
             }
             None => report.failures.push((format!("{bug:?}, planted, is not found"), replay.clone())),

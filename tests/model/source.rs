@@ -1,4 +1,4 @@
-//! The source of the model: what each of two source tablets' streams carries.
+//! The model's source: the records in the streams of its two source tablets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -25,7 +25,7 @@ pub enum Txn {
 pub const ALL: [Txn; 3] = [Txn::Both, Txn::Aborted, Txn::Later];
 
 impl Txn {
-    /// Its commit time; none where it is aborted.
+    /// Its commit time, or `None` if it aborts.
     pub fn time(self) -> Option<HybridTime> {
         match self {
             Self::Both => Some(HybridTime::from_micros(100)),
@@ -34,7 +34,7 @@ impl Txn {
         }
     }
 
-    /// Its id at the source.
+    /// Its ID at the source.
     pub fn id(self) -> SourceTransactionId {
         static IDS: LazyLock<[SourceTransactionId; ALL.len()]> =
             LazyLock::new(|| ALL.map(|txn| SourceTransactionId::first(format!("{txn:?}").as_bytes())));
@@ -54,54 +54,54 @@ impl Txn {
     }
 }
 
-/// A write, as far as the model looks at it.
+/// A write, reduced to what the model needs.
 #[derive(Clone, Copy, Debug)]
 pub struct Write {
-    /// Whose.
+    /// The transaction that makes the write.
     pub txn: Txn,
-    /// In which branch.
+    /// The branch that it belongs to.
     pub branch: BranchId,
-    /// To which replica tablet.
+    /// The replica tablet that it goes to.
     pub tablet: usize,
 }
 
-/// What a stream carries at one position.
+/// The records at one position of a stream.
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
-    /// What is written.
+    /// The writes.
     pub writes: Vec<Write>,
-    /// What is reported of it.
+    /// The facts that the puller reports for it.
     pub facts: Vec<Fact>,
 }
 
-/// A stream's number in the log.
+/// Returns a stream's ID in the log.
 pub fn stream(number: usize) -> SourceTabletId {
     SourceTabletId(number as u32)
 }
 
-/// A replica tablet's number in the log.
+/// Returns a replica tablet's ID in the log.
 pub fn tablet(number: usize) -> ReplicaTabletId {
     ReplicaTabletId(number as u32)
 }
 
-/// Where a batch of a stream ends; 1 is the first, and 0 its beginning.
+/// Returns the position at which a batch ends. Batch 1 is the first; 0 is the start of the stream.
 pub fn at(batch: usize) -> OpId {
     OpId::new(u64::from(batch > 0), batch as u64 * 10)
 }
 
-/// A record within a batch.
+/// Returns the position of a record within a batch.
 fn within(batch: usize, record: u64) -> OpId {
     OpId::new(1, at(batch - 1).index + record)
 }
 
-/// Which batch ends there.
+/// Returns the batch that ends at a position.
 pub fn batch_at(position: OpId) -> usize {
     position.index as usize / 10
 }
 
 impl Batch {
-    /// Writes of a branch that began at `opened`, to these tablets; `ends` with the position of its Applying record.
-    fn writes(mut self, txn: Txn, branch: BranchId, tablets: &[usize], ends: Option<OpId>) -> Self {
+    /// Adds a branch's writes to these tablets. `applying_at` is the position of its Applying record, if it has one.
+    fn writes(mut self, txn: Txn, branch: BranchId, tablets: &[usize], applying_at: Option<OpId>) -> Self {
         let records = tablets.len() as u64;
         self.facts.push(Fact::Branch {
             transaction: txn.id(),
@@ -109,7 +109,7 @@ impl Batch {
             records,
             tablets: tablets.iter().map(|number| tablet(*number)).collect(),
             after: Vec::new(),
-            applying: ends.map(|at| ApplyingFact { at, records: Some(records), ..ApplyingFact::default() }),
+            applying: applying_at.map(|at| ApplyingFact { at, records: Some(records), ..ApplyingFact::default() }),
         });
         self.writes.extend(tablets.iter().map(|&tablet| Write { txn, branch, tablet }));
         self
@@ -131,19 +131,19 @@ impl Batch {
         self
     }
 
-    fn promises(mut self, micros: u64) -> Self {
+    fn safe_time(mut self, micros: u64) -> Self {
         self.facts.push(Fact::SafeTime { time: HybridTime::from_micros(micros) });
         self
     }
 }
 
-/// What a stream carries, in order.
+/// Returns a stream's batches, in order.
 pub fn batches(number: usize) -> &'static [Batch] {
-    static CARRIED: LazyLock<[Vec<Batch>; STREAMS]> = LazyLock::new(|| std::array::from_fn(carried));
-    &CARRIED[number]
+    static BATCHES: LazyLock<[Vec<Batch>; STREAMS]> = LazyLock::new(|| std::array::from_fn(build_batches));
+    &BATCHES[number]
 }
 
-fn carried(number: usize) -> Vec<Batch> {
+fn build_batches(number: usize) -> Vec<Batch> {
     let branch = |batch, record| BranchId { stream: stream(number), opened: within(batch, record) };
     let batch = Batch::default;
     match number {
@@ -154,20 +154,20 @@ fn carried(number: usize) -> Vec<Batch> {
                 within(2, 3),
                 [2, 1],
             ),
-            batch().writes(Txn::Later, branch(3, 1), &[1], Some(within(3, 2))).promises(1_000),
+            batch().writes(Txn::Later, branch(3, 1), &[1], Some(within(3, 2))).safe_time(1_000),
         ],
         _ => vec![
             batch()
                 .writes(Txn::Aborted, branch(1, 1), &[1], None)
                 .writes(Txn::Both, branch(1, 2), &[1], Some(within(1, 3)))
-                .promises(50),
+                .safe_time(50),
             batch()
                 .aborts(Txn::Aborted, within(2, 1))
                 .writes(Txn::Later, branch(2, 2), &[0], Some(within(2, 3)))
                 .commits(Txn::Later, within(2, 4), [1, 1])
-                // Said by the other stream, too: whichever comes second says nothing new.
+                // The other stream has this Commit record too. Whichever arrives second adds nothing.
                 .commits(Txn::Both, within(2, 5), [2, 1])
-                .promises(1_000),
+                .safe_time(1_000),
         ],
     }
 }

@@ -1,90 +1,90 @@
-//! The replica tablets of the model: the contract of a tablet, over sets of branches.
+//! The model's replica tablets: a tablet's contract, expressed over sets of branches.
 
 use super::source::STREAMS;
 use std::collections::{BTreeMap, BTreeSet};
 use untorn::coordinator::{Decided, Work};
 use untorn::record::{BranchId, Epoch, HybridTime, LogPosition};
 
-/// What a tablet holds; a crash takes it back to what was durable.
+/// A tablet's contents. A crash reverts them to their durable state.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
-pub struct Held {
+pub struct Contents {
     /// Branches that are not decided.
     pub provisional: BTreeSet<BranchId>,
-    /// Branches that are visible: since which position, at which time.
+    /// Visible branches, with the log position and the time from which they are visible.
     pub versions: BTreeMap<BranchId, (LogPosition, HybridTime)>,
-    /// It has heard the log up to here.
-    pub heard: LogPosition,
+    /// The position up to which the tablet has received the log.
+    pub received: LogPosition,
 }
 
 /// A tablet.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Tablet {
-    /// What it holds.
-    pub held: Held,
-    /// What of it is durable.
-    pub durable: Held,
-    /// The highest owner's epoch it has seen.
+    /// The current contents.
+    pub current: Contents,
+    /// The durable contents.
+    pub durable: Contents,
+    /// The highest owner epoch that it has seen.
     pub owner: Epoch,
-    /// The highest puller's epoch of each stream, and how far it holds the stream: always durable.
+    /// For each stream, the highest puller epoch and the last stored batch. Always durable.
     pub streams: [(Epoch, usize); STREAMS],
 }
 
-/// A tablet's no.
-pub enum No {
+/// Why a tablet rejects a request.
+pub enum Rejection {
     /// A higher epoch was seen.
     Fenced,
-    /// It holds something else than what this follows.
-    HoldsOther,
+    /// The request does not follow the tablet's position.
+    WrongPosition,
 }
 
 impl Tablet {
-    /// Provisional records of one batch: durable at once.
+    /// Stores one batch of provisional records durably.
     pub fn store(
         &mut self,
         owner: Epoch,
         (stream, puller): (usize, Epoch),
         (follows, upto): (usize, usize),
         branches: &[BranchId],
-    ) -> Result<(), No> {
-        let (seen, held) = &mut self.streams[stream];
-        if owner < self.owner || puller < *seen {
-            return Err(No::Fenced);
+    ) -> Result<(), Rejection> {
+        let (highest_puller, stored) = &mut self.streams[stream];
+        if owner < self.owner || puller < *highest_puller {
+            return Err(Rejection::Fenced);
         }
-        (self.owner, *seen) = (owner, puller);
-        if *held != follows {
-            return Err(No::HoldsOther);
+        (self.owner, *highest_puller) = (owner, puller);
+        if *stored != follows {
+            return Err(Rejection::WrongPosition);
         }
-        *held = upto;
-        self.held.provisional.extend(branches);
-        self.durable = self.held.clone();
+        *stored = upto;
+        self.current.provisional.extend(branches);
+        self.durable = self.current.clone();
         Ok(())
     }
 
-    /// Carries decisions out; durable only with the next barrier.
+    /// Applies decisions. They become durable with the next sync.
     pub fn apply(
         &mut self,
         owner: Epoch,
         follows: LogPosition,
         through: LogPosition,
         work: &[Decided],
-    ) -> Result<(), No> {
+    ) -> Result<(), Rejection> {
         if owner < self.owner {
-            return Err(No::Fenced);
+            return Err(Rejection::Fenced);
         }
         self.owner = owner;
-        if self.held.heard != follows {
-            return Err(No::HoldsOther);
+        if self.current.received != follows {
+            return Err(Rejection::WrongPosition);
         }
         for Decided { position, work } in work {
             for branch in work.branches() {
-                // A branch that is not there was applied, or discarded, before.
-                let here = self.held.provisional.remove(branch);
+                // A missing branch was already applied or discarded.
+                let here = self.current.provisional.remove(branch);
                 if let (true, Work::Commit { time, .. }) = (here, work) {
-                    self.held.versions.insert(*branch, (*position, *time));
+                    self.current.versions.insert(*branch, (*position, *time));
                 }
             }
         }
-        self.held.heard = through;
+        self.current.received = through;
         Ok(())
     }
 }

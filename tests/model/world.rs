@@ -1,7 +1,6 @@
-//! The model's world: what may happen next, and what must hold in every state.
+//! The model's state, its transitions, and the properties that must hold in every state.
 //!
-//! An append to the log is one step with the report that it carries: a leader that dies just before is one that never had the
-//! report, and one that dies just after is one whose answer was lost.
+//! A report and its append to the log are one step. A leader that crashes just before it never received the report, and one that crashes just after it is equivalent to a lost response.
 
 use super::source::{ALL, STREAMS, TABLETS, Txn, at, batch_at, batches, stream, tablet};
 use super::tablets::Tablet;
@@ -14,68 +13,67 @@ use untorn::coordinator::{
 use untorn::planted::{Bug, plant};
 use untorn::record::{BranchId, Epoch, HybridTime, LogPosition, OpId, SourceTransactionId};
 
-/// What the clock shows after so many waits: it moves only where nothing else does, because nothing but a question that is
-/// asked again depends on it.
+/// Returns the time after `waits` waits. The clock advances only when nothing else can happen, because only repeated queries depend on it.
 fn clock(waits: u64) -> HybridTime {
     HybridTime::from_micros(1_000_000 + waits * 60_000_000)
 }
 
-/// Waits after which everything must have come to its end.
+/// The number of waits within which the system must converge.
 const WAITS: u64 = 3;
 
-/// The protocol in its world.
+/// The model of the protocol and its environment.
 pub struct Protocol {
-    /// How often the leader may die in one history. Tablets may die at any time.
-    pub deaths: u64,
-    /// A mistake that is planted in the coordinator.
+    /// How often the leader may crash in one history. Tablets may crash at any time.
+    pub crashes: u64,
+    /// The bug that is planted in the coordinator, if any.
     pub bug: Option<Bug>,
 }
 
-/// What may happen next.
+/// A transition of the model.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Action {
     /// A replica tablet stores its part of a stream's next batch.
     Store { stream: usize, tablet: usize },
-    /// The next batch's facts are reported and appended; after the last, what was acknowledged to the source is.
+    /// The next batch's facts are reported and appended. After the last batch, the acknowledgement to the source is reported.
     Report { stream: usize },
-    /// A report arrives that was taken before, or is a replaced puller's.
+    /// A report arrives that was already accepted, or is from a replaced puller.
     ReportAgain { stream: usize, upto: usize, puller: Epoch },
-    /// A tablet hears its next decision.
+    /// A tablet receives its next decision.
     Hear { tablet: usize },
-    /// A tablet makes everything durable and says so.
+    /// A tablet makes everything durable and reports it.
     Sync { tablet: usize },
-    /// A tablet dies and starts again: what it only heard is gone.
+    /// A tablet crashes and restarts, and loses what it had not synced.
     TabletDies { tablet: usize },
-    /// The source answers that it does not know the transactions that it was asked about.
+    /// The source responds that the transactions it was asked about are not running.
     Answer { stream: usize },
     /// Nothing else happens for a while.
     Wait,
-    /// The leader dies, and another recovers from the log.
+    /// The leader crashes, and another recovers from the log.
     LeaderDies,
 }
 
-/// Everything.
+/// The model's complete state.
 #[derive(Clone, Debug, Hash, PartialEq)]
 pub struct World {
     leader: Coordinator,
     epoch: Epoch,
-    deaths: u64,
+    crashes: u64,
     waits: u64,
     tablets: [Tablet; TABLETS],
     /// Decisions handed to each tablet, until it has durably applied them.
-    kept: [Vec<Decided>; TABLETS],
-    /// What each tablet last said that it had durably applied.
-    said: [LogPosition; TABLETS],
+    in_flight: [Vec<Decided>; TABLETS],
+    /// The position that each tablet last reported as durably applied.
+    reported: [LogPosition; TABLETS],
     pullers: [Epoch; STREAMS],
-    /// Transactions that the source is asked about: it has ended them all.
-    asked: [Vec<SourceTransactionId>; STREAMS],
-    /// How many batches of each stream the log holds.
+    /// The transactions that the source is being asked about. All of them have ended there.
+    queried: [Vec<SourceTransactionId>; STREAMS],
+    /// The number of each stream's batches that are in the log.
     checkpoints: [usize; STREAMS],
-    /// What each source tablet may have forgotten.
-    forgotten: [usize; STREAMS],
-    /// The decisions that the log holds.
+    /// The number of batches that were acknowledged to each source tablet.
+    acknowledged: [usize; STREAMS],
+    /// The decisions in the log.
     decided: BTreeMap<Txn, (LogPosition, Outcome)>,
-    broken: Option<String>,
+    violation: Option<String>,
 }
 
 impl World {
@@ -83,17 +81,17 @@ impl World {
         let mut world = Self {
             leader: Coordinator::restore(Settings::default(), None).unwrap(),
             epoch: Epoch(0),
-            deaths: 0,
+            crashes: 0,
             waits: 0,
-            asked: Default::default(),
+            queried: Default::default(),
             tablets: Default::default(),
-            kept: Default::default(),
-            said: Default::default(),
+            in_flight: Default::default(),
+            reported: Default::default(),
             pullers: Default::default(),
             checkpoints: Default::default(),
-            forgotten: Default::default(),
+            acknowledged: Default::default(),
             decided: BTreeMap::new(),
-            broken: None,
+            violation: None,
         };
         world.recover();
         world
@@ -103,7 +101,7 @@ impl World {
         clock(self.waits)
     }
 
-    /// A leader takes the log over.
+    /// Starts a new leader, which takes over the log.
     fn recover(&mut self) {
         let (position, bytes) = self.leader.snapshot().unwrap();
         let snapshot = (position > LogPosition(0)).then_some((position, &bytes[..]));
@@ -113,8 +111,8 @@ impl World {
         self.leader.handle_opened(self.now(), self.epoch, "model", &names).unwrap();
         let streams: Vec<String> = (0..STREAMS).map(|number| format!("s{number}")).collect();
         self.leader.handle_configured(self.now(), &streams.iter().map(String::as_str).collect::<Vec<_>>());
-        self.kept = Default::default();
-        self.asked = Default::default();
+        self.in_flight = Default::default();
+        self.queried = Default::default();
         for number in 0..TABLETS {
             self.tablets[number].owner = self.epoch;
             self.announce(number);
@@ -124,23 +122,23 @@ impl World {
             self.pullers[number] = opened.puller;
             self.tablets.iter_mut().for_each(|tablet| tablet.streams[number].0 = opened.puller);
             if batch_at(opened.checkpoint) != self.checkpoints[number] {
-                self.broken = Some(format!("s{number} goes on after {}", opened.checkpoint));
+                self.violation = Some(format!("s{number} goes on after {}", opened.checkpoint));
             }
         }
-        self.run_on();
+        self.drain();
     }
 
-    /// A tablet says what it has heard and durably applied.
+    /// A tablet reports what it has received and durably applied.
     fn announce(&mut self, number: usize) {
-        let Tablet { held, durable, .. } = &self.tablets[number];
-        self.said[number] = durable.heard;
-        self.kept[number].retain(|decided| decided.position > durable.heard);
-        self.leader.handle_applied(tablet(number), Applied { heard: held.heard, applied: durable.heard });
+        let Tablet { current, durable, .. } = &self.tablets[number];
+        self.reported[number] = durable.received;
+        self.in_flight[number].retain(|decided| decided.position > durable.received);
+        self.leader.handle_applied(tablet(number), Applied { received: current.received, applied: durable.received });
         self.leader.handle_tick(self.now());
     }
 
-    /// What follows by itself: the log takes what the leader says, and the leader's outputs go out.
-    fn run_on(&mut self) {
+    /// Runs the steps that follow automatically: the leader's entries are appended, and its outputs are sent.
+    fn drain(&mut self) {
         while let Some(entry) = self.leader.poll_entry() {
             for item in &entry.items {
                 let Item::Decision { transaction, outcome } = item else { continue };
@@ -149,14 +147,14 @@ impl World {
                 match (txn, outcome) {
                     (Some(txn), _) => {
                         let earlier = self.decided.insert(txn, (entry.position, *outcome));
-                        // What was aborted and forgotten may be begun and aborted again.
+                        // A transaction that was aborted and garbage-collected may start and abort again.
                         if earlier.is_some_and(|(_, before)| before != *outcome || before != Outcome::Abort) {
-                            self.broken = Some(format!("{txn:?} is decided again at {}", entry.position));
+                            self.violation = Some(format!("{txn:?} is decided again at {}", entry.position));
                         }
                     }
                     (None, Outcome::Abort) => {}
                     (None, Outcome::Commit(_)) => {
-                        self.broken = Some(format!("{transaction} is committed and not held"))
+                        self.violation = Some(format!("{transaction} is committed and not held"))
                     }
                 }
             }
@@ -164,17 +162,17 @@ impl World {
         }
         while let Some(output) = self.leader.poll_output() {
             match output {
-                Output::Apply { tablet, decided } => self.kept[tablet.0 as usize].push(decided),
-                Output::CheckRunning { stream, transactions } => self.asked[stream.0 as usize] = transactions,
+                Output::Apply { tablet, decided } => self.in_flight[tablet.0 as usize].push(decided),
+                Output::CheckRunning { stream, transactions } => self.queried[stream.0 as usize] = transactions,
                 _ => {}
             }
         }
-        if let Some(broken) = invariants::all_broken(&self.leader).into_iter().next() {
-            self.broken = Some(broken);
+        if let Some(violation) = invariants::all_broken(&self.leader).into_iter().next() {
+            self.violation = Some(violation);
         }
     }
 
-    /// A report up to a batch; without new facts where the batch is `follows`.
+    /// Builds a report up to batch `upto`. It has no facts if `upto` equals `follows`.
     fn report(&self, number: usize, puller: Epoch, follows: usize, upto: usize) -> Report {
         let (mut facts, mut stored) = (Vec::new(), Vec::new());
         if upto > follows {
@@ -194,7 +192,7 @@ impl World {
         }
     }
 
-    /// The next batch of a stream, and whether a tablet lacks its part of it.
+    /// Returns a stream's next batch, if there is one.
     fn next_batch(&self, number: usize) -> Option<usize> {
         (self.checkpoints[number] < batches(number).len()).then_some(self.checkpoints[number] + 1)
     }
@@ -203,20 +201,20 @@ impl World {
         self.tablets[to].streams[number].1 < upto
     }
 
-    /// The position of the decisions that a tablet hears next.
-    fn next_heard(&self, number: usize) -> Option<LogPosition> {
-        let heard = self.tablets[number].held.heard;
-        self.kept[number].iter().map(|decided| decided.position).find(|position| *position > heard)
+    /// Returns the position of the decisions that a tablet receives next.
+    fn next_decision(&self, number: usize) -> Option<LogPosition> {
+        let received = self.tablets[number].current.received;
+        self.in_flight[number].iter().map(|decided| decided.position).find(|position| *position > received)
     }
 
-    /// What brings the world further.
+    /// Returns the actions that make progress.
     fn progress(&self) -> Vec<Action> {
         let mut actions = Vec::new();
         for stream in 0..STREAMS {
             let Some(next) = self.next_batch(stream) else {
-                if self.forgotten[stream] < self.checkpoints[stream] {
+                if self.acknowledged[stream] < self.checkpoints[stream] {
                     actions.push(Action::Report { stream });
-                } else if !self.asked[stream].is_empty() {
+                } else if !self.queried[stream].is_empty() {
                     actions.push(Action::Answer { stream });
                 }
                 continue;
@@ -227,15 +225,15 @@ impl World {
             }
             actions.extend(lacking.into_iter().map(|tablet| Action::Store { stream, tablet }));
         }
-        for (number, Tablet { held, durable, .. }) in self.tablets.iter().enumerate() {
-            if self.next_heard(number).is_some() {
+        for (number, Tablet { current, durable, .. }) in self.tablets.iter().enumerate() {
+            if self.next_decision(number).is_some() {
                 actions.push(Action::Hear { tablet: number });
             }
-            if held != durable || self.said[number] < durable.heard {
+            if current != durable || self.reported[number] < durable.received {
                 actions.push(Action::Sync { tablet: number });
             }
         }
-        if actions.is_empty() && !self.arrived() && self.waits < WAITS {
+        if actions.is_empty() && !self.has_converged() && self.waits < WAITS {
             actions.push(Action::Wait);
         }
         actions
@@ -251,7 +249,7 @@ impl World {
                 let puller = (stream, self.pullers[stream]);
                 let branches: Vec<BranchId> = here.collect();
                 if self.tablets[tablet].store(self.epoch, puller, (follows, upto), &branches).is_err() {
-                    self.broken = Some(format!("tablet {tablet} refuses its owner"));
+                    self.violation = Some(format!("tablet {tablet} refuses its owner"));
                 }
             }
             Action::Report { stream } => {
@@ -259,41 +257,41 @@ impl World {
                 let upto = self.next_batch(stream).unwrap_or(follows);
                 let report = self.report(stream, self.pullers[stream], follows, upto);
                 if let Err(refused) = self.leader.handle_report(self.now(), report) {
-                    self.broken = Some(format!("s{stream} stops: {refused}"));
+                    self.violation = Some(format!("s{stream} stops: {refused}"));
                 }
-                self.forgotten[stream] = follows;
+                self.acknowledged[stream] = follows;
                 self.checkpoints[stream] = upto;
             }
             Action::ReportAgain { stream, upto, puller } => {
                 let report = self.report(stream, puller, upto - 1, upto);
                 if self.leader.handle_report(self.now(), report).is_ok() {
-                    self.broken = Some(format!("the report of s{stream} up to {upto} by {puller} is taken again"));
+                    self.violation = Some(format!("the report of s{stream} up to {upto} by {puller} is taken again"));
                 }
             }
             Action::Hear { tablet } => {
-                let Some(through) = self.next_heard(tablet) else { return };
-                let kept = self.kept[tablet].iter();
-                let work: Vec<Decided> = kept.filter(|decided| decided.position == through).cloned().collect();
-                let follows = self.tablets[tablet].held.heard;
+                let Some(through) = self.next_decision(tablet) else { return };
+                let in_flight = self.in_flight[tablet].iter();
+                let work: Vec<Decided> = in_flight.filter(|decided| decided.position == through).cloned().collect();
+                let follows = self.tablets[tablet].current.received;
                 if self.tablets[tablet].apply(self.epoch, follows, through, &work).is_err() {
-                    self.broken = Some(format!("tablet {tablet} refuses decisions"));
+                    self.violation = Some(format!("tablet {tablet} refuses decisions"));
                 }
             }
             Action::Sync { tablet } => {
-                self.tablets[tablet].durable = self.tablets[tablet].held.clone();
+                self.tablets[tablet].durable = self.tablets[tablet].current.clone();
                 self.announce(tablet);
             }
             Action::TabletDies { tablet } => {
-                self.tablets[tablet].held = self.tablets[tablet].durable.clone();
+                self.tablets[tablet].current = self.tablets[tablet].durable.clone();
                 self.announce(tablet);
             }
             Action::Answer { stream } => {
-                let held = self.checkpoints[stream];
-                let transactions = std::mem::take(&mut self.asked[stream]);
-                let mut report = self.report(stream, self.pullers[stream], held, held);
+                let checkpoint = self.checkpoints[stream];
+                let transactions = std::mem::take(&mut self.queried[stream]);
+                let mut report = self.report(stream, self.pullers[stream], checkpoint, checkpoint);
                 report.facts.push(Fact::NotRunning { transactions });
                 if let Err(refused) = self.leader.handle_report(self.now(), report) {
-                    self.broken = Some(format!("s{stream} stops: {refused}"));
+                    self.violation = Some(format!("s{stream} stops: {refused}"));
                 }
             }
             Action::Wait => {
@@ -301,19 +299,19 @@ impl World {
                 self.leader.handle_tick(self.now());
             }
             Action::LeaderDies => {
-                self.deaths += 1;
+                self.crashes += 1;
                 self.recover();
             }
         }
-        self.run_on();
+        self.drain();
     }
 
     fn read_points(&self) -> impl Iterator<Item = ReadPoint> {
         self.leader.latest().into_iter().chain(self.leader.safe())
     }
 
-    /// Whether every tablet that has heard every decision up to the point shows the transaction exactly where the point lies behind its decision.
-    fn shows(&self, point: ReadPoint, txn: Txn) -> bool {
+    /// Whether, on every tablet that has received all decisions up to the read point, the transaction is visible exactly if its commit is at or before that point.
+    fn is_atomic_at(&self, point: ReadPoint, txn: Txn) -> bool {
         let below = |position: LogPosition, time: HybridTime| position <= point.position && time <= point.time;
         let inside = match self.decided.get(&txn) {
             Some((position, Outcome::Commit(time))) => below(*position, *time),
@@ -321,42 +319,42 @@ impl World {
         };
         txn.branches().iter().all(|(branch, written)| {
             written.iter().all(|&to| {
-                let seen = self.tablets[to].held.versions.get(branch);
-                let seen = seen.is_some_and(|(position, time)| below(*position, *time));
-                let waits = self.next_heard(to).is_some_and(|position| position <= point.position);
-                waits || seen == inside
+                let visible = self.tablets[to].current.versions.get(branch);
+                let visible = visible.is_some_and(|(position, time)| below(*position, *time));
+                let waits = self.next_decision(to).is_some_and(|position| position <= point.position);
+                waits || visible == inside
             })
         })
     }
 
-    /// Whether a decision is what the source said, and rests on what is stored.
-    fn rests(&self, txn: Txn, outcome: Outcome) -> bool {
+    /// Whether a decision matches the source's outcome and, for a commit, all writes are durable.
+    fn is_justified(&self, txn: Txn, outcome: Outcome) -> bool {
         match (outcome, txn.time()) {
-            (Outcome::Commit(time), Some(said)) => {
+            (Outcome::Commit(time), Some(source_time)) => {
                 let stored = |branch: &BranchId, to: usize| {
-                    let held = &self.tablets[to].durable;
-                    held.provisional.contains(branch) || held.versions.contains_key(branch)
+                    let durable = &self.tablets[to].durable;
+                    durable.provisional.contains(branch) || durable.versions.contains_key(branch)
                 };
                 let mut branches = txn.branches().iter();
-                time == said && branches.all(|(branch, written)| written.iter().all(|to| stored(branch, *to)))
+                time == source_time && branches.all(|(branch, written)| written.iter().all(|to| stored(branch, *to)))
             }
             (Outcome::Abort, None) => true,
             _ => false,
         }
     }
 
-    /// Whether everything is where it belongs, and nothing else is left.
-    fn arrived(&self) -> bool {
+    /// Whether exactly the committed writes are visible, and nothing else is left.
+    fn has_converged(&self) -> bool {
         let committed = ALL.into_iter().filter(|txn| txn.time().is_some()).flat_map(Txn::branches);
-        let visible: BTreeSet<(usize, BranchId)> =
+        let expected: BTreeSet<(usize, BranchId)> =
             committed.flat_map(|(branch, written)| written.iter().map(|to| (*to, *branch))).collect();
-        let shown: BTreeSet<(usize, BranchId)> = (0..TABLETS)
-            .flat_map(|number| self.tablets[number].held.versions.keys().map(move |branch| (number, *branch)))
+        let actual: BTreeSet<(usize, BranchId)> = (0..TABLETS)
+            .flat_map(|number| self.tablets[number].current.versions.keys().map(move |branch| (number, *branch)))
             .collect();
-        shown == visible
-            && self.tablets.iter().all(|tablet| tablet.held.provisional.is_empty())
+        actual == expected
+            && self.tablets.iter().all(|tablet| tablet.current.provisional.is_empty())
             && self.leader.state().transactions.is_empty()
-            && (0..STREAMS).all(|number| self.forgotten[number] == batches(number).len())
+            && (0..STREAMS).all(|number| self.acknowledged[number] == batches(number).len())
     }
 }
 
@@ -377,12 +375,12 @@ impl Model for Protocol {
 
     fn actions(&self, world: &World, actions: &mut Vec<Action>) {
         plant(self.bug);
-        if world.broken.is_some() {
+        if world.violation.is_some() {
             return;
         }
         actions.extend(world.progress());
-        for (number, held) in world.tablets.iter().enumerate() {
-            if held.held != held.durable {
+        for (number, replica) in world.tablets.iter().enumerate() {
+            if replica.current != replica.durable {
                 actions.push(Action::TabletDies { tablet: number });
             }
         }
@@ -391,11 +389,11 @@ impl Model for Protocol {
             if checkpoint > 0 {
                 actions.push(Action::ReportAgain { stream, upto: checkpoint, puller });
             }
-            if let Some(upto) = world.next_batch(stream).filter(|_| world.deaths > 0) {
+            if let Some(upto) = world.next_batch(stream).filter(|_| world.crashes > 0) {
                 actions.push(Action::ReportAgain { stream, upto, puller: Epoch(puller.0 - 1) });
             }
         }
-        if world.deaths < self.deaths {
+        if world.crashes < self.crashes {
             actions.push(Action::LeaderDies);
         }
     }
@@ -404,19 +402,19 @@ impl Model for Protocol {
         plant(self.bug);
         let mut world = before.clone();
         if catch_unwind(AssertUnwindSafe(|| world.step(action))).is_err() {
-            world.broken = Some("the coordinator panics".into());
+            world.violation = Some("the coordinator panics".into());
         }
         Some(world)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always("the invariants hold, and nobody is refused", |_, world: &World| world.broken.is_none()),
+            Property::always("the invariants hold, and nobody is refused", |_, world: &World| world.violation.is_none()),
             Property::always("a decision is the source's, and rests on what is durable", |_, world: &World| {
-                world.decided.iter().all(|(txn, (_, outcome))| world.rests(*txn, *outcome))
+                world.decided.iter().all(|(txn, (_, outcome))| world.is_justified(*txn, *outcome))
             }),
             Property::always("a read shows whole transactions", |_, world: &World| {
-                world.read_points().all(|point| ALL.into_iter().all(|txn| world.shows(point, txn)))
+                world.read_points().all(|point| ALL.into_iter().all(|txn| world.is_atomic_at(point, txn)))
             }),
             Property::always("a safe read shows everything up to its time", |_, world: &World| {
                 let Some(safe) = world.leader.safe() else { return true };
@@ -425,7 +423,7 @@ impl Model for Protocol {
                 positions.all(|position| position.is_some_and(|position| position <= safe.position))
             }),
             Property::always("nothing stands still before everything has arrived", |_, world: &World| {
-                world.broken.is_some() || !world.progress().is_empty() || world.arrived()
+                world.violation.is_some() || !world.progress().is_empty() || world.has_converged()
             }),
         ]
     }

@@ -1,9 +1,6 @@
-//! Puts every mutant that `cargo mutants` lists into one copy of the sources, each behind a switch, and builds that once:
-//! `tests/prove mutants` then turns them on one by one, instead of building the library anew for each.
+//! Inserts every mutant that `cargo mutants` lists into one copy of the sources, each behind a switch, and builds that copy once. `tests/prove mutants` then enables them one at a time, instead of rebuilding the library for each.
 //!
-//! Arguments: the list (`cargo mutants --list --json`), the folder with the copy of the sources, and where the list of
-//! what was built goes. What a mutant makes of an expression is decided by `cargo mutants`; where the compiler refuses one,
-//! it is unviable and left out, and so is one that no switch can stand in front of (a `const fn`, an `impl Trait`).
+//! Arguments: the list (`cargo mutants --list --json`), the directory with the copy of the sources, and the path of the manifest to write. `cargo mutants` determines each mutant's replacement. A mutant that the compiler rejects is unviable and is left out, as is one that cannot be put behind a switch (in a `const fn`, or with an `impl Trait` result).
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a tool that cannot read its input has failed")]
 
@@ -15,16 +12,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
-/// Builds that find another mutant refused, before something else must be wrong.
-const MOST_BUILDS: usize = 40;
+/// The maximum number of builds that may reject further mutants. More indicates a different problem.
+const MAX_BUILDS: usize = 40;
 
 fn main() -> ExitCode {
     let args: Vec<PathBuf> = std::env::args_os().skip(1).map(PathBuf::from).collect();
-    let [list, copy, built] = &args[..] else {
+    let [list, copy, manifest] = &args[..] else {
         eprintln!("usage: mutants LIST COPY BUILT");
         return ExitCode::from(2);
     };
-    let listed = listed(&std::fs::read_to_string(list).unwrap());
+    let listed = parse_list(&std::fs::read_to_string(list).unwrap());
     let sources: BTreeMap<&str, String> = listed
         .iter()
         .map(|mutant| mutant.file.as_str())
@@ -33,38 +30,38 @@ fn main() -> ExitCode {
         .map(|file| (file, std::fs::read_to_string(copy.join(file)).unwrap()))
         .collect();
     let mut refused = BTreeSet::new();
-    for _ in 0..MOST_BUILDS {
+    for _ in 0..MAX_BUILDS {
         let mut placed = BTreeSet::new();
         for (file, source) in &sources {
-            let wanted = listed.iter().filter(|m| m.file == *file && !refused.contains(&m.number));
-            let (text, switches) = rewritten(source, wanted.cloned().collect());
+            let viable = listed.iter().filter(|m| m.file == *file && !refused.contains(&m.number));
+            let (text, switches) = rewritten(source, viable.cloned().collect());
             std::fs::write(copy.join(file), text).unwrap();
             placed.extend(switches);
         }
         eprintln!("{} mutants listed, {} placed, {} refused", listed.len(), placed.len(), refused.len());
-        let now = refuses(copy, &listed);
-        if now.is_empty() {
+        let newly_refused = build_campaigns(copy, &listed);
+        if newly_refused.is_empty() {
             let mutants: Vec<Value> = listed
                 .iter()
                 .filter(|mutant| placed.contains(&mutant.number))
                 .map(|mutant| json!({ "number": mutant.number, "file": mutant.file, "name": mutant.name }))
                 .collect();
             let unplaced = listed.len() - placed.len() - refused.len();
-            let tests = tests(copy);
+            let tests = build_tests(copy);
             let object = json!({ "mutants": mutants, "unviable": refused.len(), "unplaced": unplaced, "tests": tests });
-            std::fs::write(built, object.to_string()).unwrap();
+            std::fs::write(manifest, object.to_string()).unwrap();
             return ExitCode::SUCCESS;
         }
-        refused.extend(now);
+        refused.extend(newly_refused);
     }
     eprintln!("the copy does not build without the mutants that the compiler refused");
     ExitCode::FAILURE
 }
 
-fn listed(text: &str) -> Vec<Mutant> {
+fn parse_list(text: &str) -> Vec<Mutant> {
     let list: Vec<Value> = serde_json::from_str(text).unwrap();
-    let place = |place: &Value| {
-        let number = |of: &str| usize::try_from(place[of].as_u64().unwrap()).unwrap();
+    let location = |place: &Value| {
+        let number = |key: &str| usize::try_from(place[key].as_u64().unwrap()).unwrap();
         (number("line"), number("column"))
     };
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
@@ -73,18 +70,18 @@ fn listed(text: &str) -> Vec<Mutant> {
         file: text(&value["file"]),
         name: text(&value["name"]),
         genre: text(&value["genre"]),
-        from: place(&value["span"]["start"]),
-        to: place(&value["span"]["end"]),
+        from: location(&value["span"]["start"]),
+        to: location(&value["span"]["end"]),
         replacement: text(&value["replacement"]),
     };
     (1..).zip(&list).map(mutant).collect()
 }
 
-/// Builds the campaigns with the copy; answers the mutants that the compiler refuses.
+/// Builds the campaigns in the copy, and returns the mutants that the compiler rejects.
 ///
 /// # Panics
-/// The compiler refuses something else.
-fn refuses(copy: &Path, listed: &[Mutant]) -> BTreeSet<u32> {
+/// The build fails for another reason.
+fn build_campaigns(copy: &Path, listed: &[Mutant]) -> BTreeSet<u32> {
     let cargo = Command::new("cargo")
         .args(["build", "--config", "tests/optimised.toml"])
         .args(["--quiet", "--locked", "--no-default-features", "--features", "planted-bugs", "--example", "campaigns"])
@@ -103,7 +100,7 @@ fn refuses(copy: &Path, listed: &[Mutant]) -> BTreeSet<u32> {
         let spans = error["spans"].as_array().cloned().unwrap_or_default();
         let primary = spans.iter().find(|span| span["is_primary"] == true);
         if error["code"]["code"] == "E0004" {
-            // A match that lacks an arm once one may be gone: the compiler points at what is matched, not at the arm.
+            // A match is no longer exhaustive once an arm can be disabled. The compiler points at the matched expression, not at the arm.
             let file = primary.and_then(|span| span["file_name"].as_str()).unwrap_or_default();
             let arms = listed.iter().filter(|mutant| mutant.genre == "MatchArm" && mutant.file == file);
             refused.extend(arms.map(|mutant| mutant.number));
@@ -118,8 +115,8 @@ fn refuses(copy: &Path, listed: &[Mutant]) -> BTreeSet<u32> {
     refused
 }
 
-/// Builds the product's own tests with the copy, as they are always built; answers their programs.
-fn tests(copy: &Path) -> Vec<Value> {
+/// Builds the product's own tests in the copy with the usual settings, and returns their executables.
+fn build_tests(copy: &Path) -> Vec<Value> {
     let cargo = Command::new("cargo")
         .args(["test", "--quiet", "--locked", "--features", "planted-bugs", "--lib", "--test", "it", "--no-run"])
         .args(["--message-format", "json"])
@@ -135,7 +132,7 @@ fn tests(copy: &Path) -> Vec<Value> {
     programs
 }
 
-/// The mutant whose switch stands last before what the compiler points at.
+/// Returns the mutant whose switch is the last one before the span of a compiler error.
 fn switch_before(copy: &Path, span: &Value) -> Option<u32> {
     let text = std::fs::read_to_string(copy.join(span["file_name"].as_str()?)).ok()?;
     let before = text.get(..usize::try_from(span["byte_start"].as_u64()?).ok()?)?;

@@ -1,4 +1,4 @@
-//! One file with its mutants, each behind its switch.
+//! Rewrites one file to contain its mutants, each behind a switch.
 
 use proc_macro2::{LineColumn, Span};
 use quote::quote;
@@ -7,29 +7,29 @@ use syn::spanned::Spanned;
 use syn::visit_mut::{self, VisitMut};
 use syn::{Arm, BinOp, Block, Expr, ReturnType, Signature, UnOp, parse_quote, parse_str};
 
-/// What stands before a mutant's number, whichever kind of switch it is.
+/// The text that precedes a mutant's number in every kind of switch.
 pub const SWITCH: &str = "crate::planted::mutant";
 
 /// A mutant, as `cargo mutants` lists it.
 #[derive(Clone, Debug)]
 pub struct Mutant {
-    /// Its number among all.
+    /// Its number among all mutants.
     pub number: u32,
     /// Its file.
     pub file: String,
-    /// What it does, for people.
+    /// A human-readable description.
     pub name: String,
-    /// What kind it is.
+    /// The kind of mutation.
     pub genre: String,
-    /// The line and column, from 1, at which what it replaces begins.
+    /// The 1-based line and column at which the replaced code starts.
     pub from: (usize, usize),
-    /// Where that ends.
+    /// The line and column at which it ends.
     pub to: (usize, usize),
-    /// What stands there instead.
+    /// The replacement code.
     pub replacement: String,
 }
 
-/// The file with these mutants, and the numbers of those that could be placed.
+/// Returns the file with these mutants inserted, and the numbers of those that could be placed.
 pub fn rewritten(source: &str, mutants: Vec<Mutant>) -> (String, BTreeSet<u32>) {
     let mut file = syn::parse_file(source).unwrap();
     let mut rewrite = Rewrite { mutants, placed: BTreeSet::new(), constant: false };
@@ -40,45 +40,45 @@ pub fn rewritten(source: &str, mutants: Vec<Mutant>) -> (String, BTreeSet<u32>) 
 struct Rewrite {
     mutants: Vec<Mutant>,
     placed: BTreeSet<u32>,
-    /// Inside a `const fn`, where no switch can be asked.
+    /// Whether the visitor is inside a `const fn`, where a switch cannot be called.
     constant: bool,
 }
 
-fn place(at: LineColumn) -> (usize, usize) {
+fn location(at: LineColumn) -> (usize, usize) {
     (at.line, at.column + 1)
 }
 
 impl Rewrite {
-    /// The mutants of a genre for which this holds, which are placed by that.
-    fn take(&mut self, genre: &str, is: impl Fn(&Mutant) -> bool) -> Vec<Mutant> {
+    /// Returns the unplaced mutants of a genre that match a predicate, and marks them as placed.
+    fn take(&mut self, genre: &str, predicate: impl Fn(&Mutant) -> bool) -> Vec<Mutant> {
         if self.constant {
             return Vec::new();
         }
         let placed = &self.placed;
-        let found = self.mutants.iter().filter(|m| m.genre == genre && !placed.contains(&m.number) && is(m));
+        let found = self.mutants.iter().filter(|m| m.genre == genre && !placed.contains(&m.number) && predicate(m));
         let found: Vec<Mutant> = found.cloned().collect();
         self.placed.extend(found.iter().map(|mutant| mutant.number));
         found
     }
 
-    fn begins_at(&mut self, genre: &str, span: Span) -> Vec<Mutant> {
-        let at = place(span.start());
+    fn take_at(&mut self, genre: &str, span: Span) -> Vec<Mutant> {
+        let at = location(span.start());
         self.take(genre, |mutant| mutant.from == at)
     }
 
     fn function(&mut self, signature: &Signature, block: &mut Block) {
-        let (from, to) = (place(block.span().start()), place(block.span().end()));
+        let (from, to) = (location(block.span().start()), location(block.span().end()));
         let constant = std::mem::replace(&mut self.constant, signature.constness.is_some());
         visit_mut::visit_block_mut(self, block);
         let opaque = matches!(&signature.output, ReturnType::Type(_, of) if quote!(#of).to_string().contains("impl "));
         if !opaque {
             let values = self.take("FnValue", |mutant| from <= mutant.from && mutant.to <= to);
-            for (place, mutant) in values.into_iter().enumerate() {
+            for (index, mutant) in values.into_iter().enumerate() {
                 let number = mutant.number;
                 match parse_str::<Expr>(&mutant.replacement) {
                     Ok(value) => block
                         .stmts
-                        .insert(place, parse_quote! { if crate::planted::mutant(#number) { return #value; } }),
+                        .insert(index, parse_quote! { if crate::planted::mutant(#number) { return #value; } }),
                     Err(_) => drop(self.placed.remove(&number)),
                 }
             }
@@ -86,7 +86,7 @@ impl Rewrite {
         self.constant = constant;
     }
 
-    /// A comparison, which is made in each way: a mutant of it shows only where the answers differ.
+    /// Rewrites a comparison to evaluate each mutant's operator too, because a mutant makes a difference only where the results differ.
     fn compare(&mut self, expr: &mut Expr, op: BinOp, mutants: Vec<Mutant>) {
         let Expr::Binary(binary) = &*expr else { return };
         let (left, right) = (&binary.left, &binary.right);
@@ -113,7 +113,7 @@ fn compares(op: &BinOp) -> bool {
     matches!(op, BinOp::Lt(_) | BinOp::Le(_) | BinOp::Gt(_) | BinOp::Ge(_) | BinOp::Eq(_) | BinOp::Ne(_))
 }
 
-/// Whether it holds only where a planted bug is turned on, which no mutant is tried with.
+/// Whether a condition is true only when a planted bug is enabled. Mutants are never tried with one.
 fn is_planted(condition: &Expr) -> bool {
     match condition {
         Expr::Call(call) => matches!(&*call.func, Expr::Path(path) if path.path.is_ident("planted")),
@@ -122,7 +122,7 @@ fn is_planted(condition: &Expr) -> bool {
     }
 }
 
-/// Whether a condition binds something: then nothing can stand around it.
+/// Whether a condition binds a variable, in which case it cannot be wrapped.
 fn binds(condition: &Expr) -> bool {
     match condition {
         Expr::Let(_) => true,
@@ -168,9 +168,9 @@ impl VisitMut for Rewrite {
             return;
         }
         let mutants = match &before {
-            Expr::Binary(binary) => self.begins_at("BinaryOperator", binary.op.span()),
+            Expr::Binary(binary) => self.take_at("BinaryOperator", binary.op.span()),
             Expr::Unary(unary) if matches!(unary.op, UnOp::Not(_) | UnOp::Neg(_)) => {
-                self.begins_at("UnaryOperator", unary.op.span())
+                self.take_at("UnaryOperator", unary.op.span())
             }
             _ => return,
         };
@@ -181,7 +181,7 @@ impl VisitMut for Rewrite {
             return;
         }
         for Mutant { number, replacement, .. } in mutants {
-            // The operands as they were: only one mutant is turned on at a time.
+            // Use the original operands, because only one mutant is enabled at a time.
             let instead: Option<Expr> = match before.clone() {
                 Expr::Binary(mut binary) => parse_str::<BinOp>(&replacement).ok().map(|op| {
                     binary.op = op;
@@ -206,7 +206,7 @@ impl VisitMut for Rewrite {
             return;
         }
         for Mutant { number, replacement, .. } in
-            guard_span.map(|span| self.begins_at("MatchArmGuard", span)).unwrap_or_default()
+            guard_span.map(|span| self.take_at("MatchArmGuard", span)).unwrap_or_default()
         {
             let Some((_, guard)) = &mut arm.guard else { continue };
             **guard = if replacement == "true" {
@@ -215,7 +215,7 @@ impl VisitMut for Rewrite {
                 parse_quote!((!crate::planted::mutant(#number) && (#guard)))
             };
         }
-        for Mutant { number, .. } in self.begins_at("MatchArm", span) {
+        for Mutant { number, .. } in self.take_at("MatchArm", span) {
             let guard: Expr = match &arm.guard {
                 Some((_, guard)) => parse_quote!(!crate::planted::mutant(#number) && (#guard)),
                 None => parse_quote!(!crate::planted::mutant(#number)),

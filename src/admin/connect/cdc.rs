@@ -1,7 +1,7 @@
-//! What `untorn check --connect` says of CDC services: what each tablet sends, and the mistakes that implementers make first.
+//! The checks of CDC services in `untorn check --connect`: what each tablet sends, and the most common implementation mistakes.
 
-use super::ServerAnswers;
-use super::rehearsal::{PATIENCE, Rehearsal, TabletSample};
+use super::ConnectReport;
+use super::dry_run::{RESPONSE_TIMEOUT, DryRun, TabletSample};
 use crate::access::Keyring;
 use crate::applier::Host;
 use crate::config::CdcTabletConfig;
@@ -15,36 +15,36 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 const KEY: &str = "source.tablets";
-/// Seconds by which a service's clock may be ahead of this machine's before that is worth a word.
+/// How far a service's clock may be ahead of this machine's before a warning is given.
 const AHEAD_SECONDS: f64 = 60.0;
-/// Tables that are named in a tablet's line; more are counted.
+/// How many tables are named in a tablet's summary. The rest are only counted.
 const TABLES_NAMED: usize = 5;
 
-impl ServerAnswers {
-    /// Reads some pages of each tablet. `log` is what the data folder knows; without it, the daemon may be further.
-    pub(super) async fn judge_cdc_services(&mut self, entries: &[CdcTabletConfig], log: Option<&Coordinator>) {
+impl ConnectReport {
+    /// Reads and checks a few pages of each tablet. `log` is the state in the data directory; without it, the daemon may be further along than this check assumes.
+    pub(super) async fn check_cdc_services(&mut self, entries: &[CdcTabletConfig], log: Option<&Coordinator>) {
         let (now, names) = (Host::default().clock.now(), entries.iter().map(|entry| &*entry.name).collect::<Vec<_>>());
-        // What fails here is a fault of the configuration or of the folder already.
+        // A failure here has already been reported as an error in the configuration or the data directory.
         let Ok(sources) = CdcTabletConfig::sources(entries, &mut Keyring::default()) else { return };
-        let Ok(rehearsal) = Rehearsal::new(log, &names, now) else { return };
+        let Ok(dry_run) = DryRun::new(log, &names, now) else { return };
         let lists = join_all(sources.iter().map(CdcSource::list)).await;
         let sources: Vec<Arc<dyn Source>> = sources.into_iter().map(|source| Arc::new(source.peeking()) as _).collect();
         let all_tablets = lists.iter().flatten().flat_map(|listed| &listed.all_tablets).map(String::as_str).collect();
-        for (name, sample) in rehearsal.run(&sources, &all_tablets).await {
-            let place = names.iter().position(|known| *known == name);
-            let key = place.map_or_else(|| KEY.to_owned(), |place| format!("{KEY}[{place}]"));
-            self.judge_sample(&key, &name, &sample, now);
+        for (name, sample) in dry_run.run(&sources, &all_tablets).await {
+            let index = names.iter().position(|known| *known == name);
+            let key = index.map_or_else(|| KEY.to_owned(), |place| format!("{KEY}[{place}]"));
+            self.check_sample(&key, &name, &sample, now);
             match sample.error {
                 None => self.servers.push(summary(&name, &sample, now)),
                 Some(error) => {
                     let stream = log.and_then(|log| log.state().stream_named(&name));
                     let is_new = stream.is_none_or(|stream| stream.checkpoint == OpId::ZERO) && !sample.serves_copies;
-                    self.stops(&key, error, log.is_some(), is_new);
+                    self.add_stream_error(&key, error, log.is_some(), is_new);
                 }
             }
         }
-        if let Some((_, cause)) = rehearsal.coordinator.lock().overdue() {
-            self.stops(KEY, SourceError::Stop(cause), true, false);
+        if let Some((_, cause)) = dry_run.coordinator.lock().overdue() {
+            self.add_stream_error(KEY, SourceError::Stop(cause), true, false);
         }
         let is_read = |tablet: &String| {
             entries.iter().any(|entry| entry.tablet == *tablet)
@@ -54,7 +54,7 @@ impl ServerAnswers {
         for tablet in
             listed.flat_map(|listed| &listed.tablets).filter(|tablet| !is_read(tablet)).collect::<BTreeSet<_>>()
         {
-            let is_named = log.is_none() || rehearsal.coordinator.lock().state().adopted.contains_key(tablet);
+            let is_named = log.is_none() || dry_run.coordinator.lock().state().adopted.contains_key(tablet);
             let list = if is_named { &mut self.warnings } else { &mut self.faults };
             list.push(
                 KEY,
@@ -64,13 +64,13 @@ impl ServerAnswers {
         }
     }
 
-    fn judge_sample(&mut self, key: &str, name: &str, sample: &TabletSample, now: HybridTime) {
+    fn check_sample(&mut self, key: &str, name: &str, sample: &TabletSample, now: HybridTime) {
         match sample.safe_time {
             None if sample.has_caught_up => self.faults.push(
                 key,
                 format!(
                     "{name} has sent no SafeTime record in {} s, so nothing can be read (rule \"safe time\")",
-                    PATIENCE.as_secs()
+                    RESPONSE_TIMEOUT.as_secs()
                 ),
                 "let every tablet send one several times a second, also while nothing is written",
             ),
@@ -106,10 +106,10 @@ impl ServerAnswers {
         }
     }
 
-    /// What would stop a stream, or have it wait. `is_new`: the stream has taken nothing yet.
-    fn stops(&mut self, key: &str, error: SourceError, is_log_known: bool, is_new: bool) {
+    /// Reports an error that would stop a stream or make it wait. `is_new` is whether the stream has not consumed anything yet.
+    fn add_stream_error(&mut self, key: &str, error: SourceError, is_log_known: bool, is_new: bool) {
         let problem = error.into_problem();
-        let (what, remedy) = (problem.what(), problem.remedy.as_deref().unwrap_or("fix the service"));
+        let (what, remedy) = (problem.description(), problem.remedy.as_deref().unwrap_or("fix the service"));
         match problem.kind {
             Kind::SourceCertificate => self.faults.push(&format!("{key}.tls"), what, remedy),
             Kind::SourceUnavailable => {
@@ -128,7 +128,7 @@ impl ServerAnswers {
     }
 }
 
-/// The unit in which this number is about now, where it is no hybrid time.
+/// If `time` looks like the current time as a plain Unix timestamp rather than a hybrid time, returns its unit.
 fn plain_unit(time: HybridTime, now: HybridTime) -> Option<&'static str> {
     let units = [("seconds", 1e-6), ("milliseconds", 1e-3), ("microseconds", 1.0), ("nanoseconds", 1e3)];
     let is_now = |per_micro: f64| (0.9..1.1).contains(&(time.to_u64() as f64 / (now.micros() as f64 * per_micro)));
@@ -136,10 +136,10 @@ fn plain_unit(time: HybridTime, now: HybridTime) -> Option<&'static str> {
 }
 
 fn summary(name: &str, sample: &TabletSample, now: HybridTime) -> String {
-    let or = |parts: Vec<String>, none: &str| if parts.is_empty() { none.to_owned() } else { parts.join(", ") };
-    let kinds = or(sample.kinds.iter().map(|(kind, count)| format!("{count} {kind}")).collect(), "no records");
+    let join_or = |parts: Vec<String>, none: &str| if parts.is_empty() { none.to_owned() } else { parts.join(", ") };
+    let kinds = join_or(sample.kinds.iter().map(|(kind, count)| format!("{count} {kind}")).collect(), "no records");
     let more = sample.tables.len().checked_sub(TABLES_NAMED + 1).map(|more| format!("{} more tables", more + 1));
-    let tables = or(sample.tables.iter().take(TABLES_NAMED).cloned().chain(more).collect(), "no tables");
+    let tables = join_or(sample.tables.iter().take(TABLES_NAMED).cloned().chain(more).collect(), "no tables");
     let safe = sample
         .safe_time
         .map_or("no SafeTime".to_owned(), |time| format!("SafeTime {:.1} s behind", time.seconds_behind(now)));

@@ -1,19 +1,19 @@
-//! Why a transaction waits: what the leader's machine knows, and what the pullers say of it.
+//! Builds the explanation of why a transaction waits, from the coordinator's state and the pullers' progress.
 
-use super::Inspected;
+use super::InspectedApplier;
 use crate::admin::explain::{Cause, Explanation, InvolvedSourceTablet, WaitsFor};
 use crate::applier::leader::StreamState;
 use crate::coordinator::{self, Coordinator, Wait};
 use crate::record::{HybridTime, SourceTabletId};
 use std::sync::Arc;
 
-impl Inspected {
-    pub(super) fn explanation(&self, explained: Explained) -> Explanation {
-        let Explained { explanation, now, names, tablet, held } = explained;
+impl InspectedApplier {
+    pub(super) fn explanation(&self, snapshot: TransactionSnapshot) -> Explanation {
+        let TransactionSnapshot { explanation, now, names, tablet, held_back: held } = snapshot;
         let name = |stream: SourceTabletId| {
             names
                 .iter()
-                .find(|(number, _)| *number == stream)
+                .find(|(id, _)| *id == stream)
                 .map_or_else(|| stream.to_string(), |(_, name)| name.clone())
         };
         let involved = explanation.involved.iter().map(|involved| InvolvedSourceTablet {
@@ -29,8 +29,8 @@ impl Inspected {
             let tablet = stream.map(name).or(tablet);
             let waits = WaitsFor { cause: wait.cause(), tablet, text: explanation.text.clone() };
             match stream {
-                Some(stream) => self.because_of_puller(stream, &name(stream), waits),
-                None => self.because_of_hold(waits),
+                Some(stream) => self.with_puller_cause(stream, &name(stream), waits),
+                None => self.with_tablet_cause(waits),
             }
         });
         Explanation {
@@ -41,21 +41,21 @@ impl Inspected {
             commit_known: explanation.commit_known,
             involved: involved.collect(),
             waits_for,
-            behind_it: explanation.behind_it,
+            behind_it: explanation.blocked_count,
         }
     }
 
-    /// A replica tablet that applies nothing may have said why.
-    fn because_of_hold(&self, waits: WaitsFor) -> WaitsFor {
-        let held = self.inspector.holds().into_iter().find(|hold| waits.tablet.as_ref() == Some(&hold.tablet));
-        match held {
+    /// Adds the cause that the awaited replica tablet reported for not applying, if any.
+    fn with_tablet_cause(&self, waits: WaitsFor) -> WaitsFor {
+        let tablet_hold = self.inspector.apply_failures().into_iter().find(|hold| waits.tablet.as_ref() == Some(&hold.tablet));
+        match tablet_hold {
             Some(hold) => WaitsFor { text: format!("{}: {}", waits.text, hold.cause), ..waits },
             None => waits,
         }
     }
 
-    /// A stream that sends nothing may be one that nobody pulls, or whose writes no tablet takes.
-    fn because_of_puller(&self, stream: SourceTabletId, name: &str, waits: WaitsFor) -> WaitsFor {
+    /// Refines the cause with the puller's state: a silent stream may have no puller, or its writes may be blocked by a tablet.
+    fn with_puller_cause(&self, stream: SourceTabletId, name: &str, waits: WaitsFor) -> WaitsFor {
         if matches!(waits.cause, Cause::StoppedStream | Cause::Copy) {
             return waits;
         }
@@ -83,25 +83,25 @@ impl Inspected {
     }
 }
 
-/// What one look finds of one transaction.
-pub(super) struct Explained {
+/// The coordinator's state for one transaction at one point in time.
+pub(super) struct TransactionSnapshot {
     explanation: coordinator::TransactionView,
     now: HybridTime,
     names: Arc<Vec<(SourceTabletId, String)>>,
-    /// The replica tablet that it waits for.
+    /// The replica tablet that the transaction waits for.
     tablet: Option<String>,
-    /// The stream that holds safe time, and the oldest commit that readers do not see.
-    held: Option<(SourceTabletId, HybridTime)>,
+    /// The stream that holds back safe time, and the time of the oldest invisible commit.
+    held_back: Option<(SourceTabletId, HybridTime)>,
 }
 
-pub(super) fn explained(
+pub(super) fn transaction_snapshots(
     coordinator: &Coordinator,
     now: HybridTime,
     explanations: Vec<coordinator::TransactionView>,
-) -> Vec<Explained> {
+) -> Vec<TransactionSnapshot> {
     let names: Vec<_> = coordinator.state().streams.iter().map(|s| (s.stream, s.name.clone())).collect();
     let names = Arc::new(names);
-    let one = |explanation: coordinator::TransactionView| Explained {
+    let snapshot = |explanation: coordinator::TransactionView| TransactionSnapshot {
         tablet: match explanation.waits_for {
             Some(Wait::Apply(tablet)) => Some(coordinator.map().name(tablet).to_owned()),
             _ => None,
@@ -109,7 +109,7 @@ pub(super) fn explained(
         explanation,
         now,
         names: Arc::clone(&names),
-        held: coordinator.held_by().zip(coordinator.oldest_invisible()),
+        held_back: coordinator.safe_time_blocker().zip(coordinator.oldest_invisible()),
     };
-    explanations.into_iter().map(one).collect()
+    explanations.into_iter().map(snapshot).collect()
 }

@@ -1,9 +1,9 @@
-//! Problems whose remedies depend on the whole installation, and those that the log keeps.
+//! Problems whose remedies depend on the installation as a whole, and problems that are stored in the transaction log.
 
 use crate::coordinator::PartialTransactions;
 use crate::problem::{Details, Kind, Problem, command, shell_word};
 
-/// What a new copy takes here.
+/// The details of this installation that are needed to describe how to make a new copy.
 pub(super) struct Installation<'a> {
     pub(super) data_dir: &'a str,
     pub(super) config_file: Option<&'a str>,
@@ -12,8 +12,8 @@ pub(super) struct Installation<'a> {
 }
 
 impl Installation<'_> {
-    /// Adds the way to a new copy, if that is what the problem of this stream needs.
-    pub(super) fn complete(&self, problem: Problem, stream: &str) -> Problem {
+    /// Adds the instructions for a new copy, if this stream's problem requires one.
+    pub(super) fn with_copy_remedy(&self, problem: Problem, stream: &str) -> Problem {
         let is_replica_lost = problem.kind == Kind::ReplicaLost;
         if !problem.kind.needs_new_slot() && !is_replica_lost {
             return problem;
@@ -38,20 +38,20 @@ impl Installation<'_> {
     }
 }
 
-pub(super) fn shown_in_part(PartialTransactions { count, latest, message }: &PartialTransactions) -> Problem {
+pub(super) fn partially_visible(PartialTransactions { count, latest, message }: &PartialTransactions) -> Problem {
     let earlier = if *count > 1 {
         format!(" ({} earlier ones were shown in part, too; the log names them)", count - 1)
     } else {
         String::new()
     };
     Problem::new(Kind::TransactionIncomplete, format!("{message}{earlier}"))
-        .of_transaction(latest)
+        .with_transaction(latest)
         .with_remedy("complete or undo it at the sources, if the application has not; then accept it")
         .with_command(command("skip", latest))
 }
 
-/// A CDC service's transaction that an operator has given up.
-pub(super) fn given_up(transaction: &str, stream: &str) -> Problem {
+/// Returns the problem for a CDC service's transaction that an operator has skipped.
+pub(super) fn skipped(transaction: &str, stream: &str) -> Problem {
     Problem::new(
         Kind::TransactionSkipped,
         format!("transaction {transaction} was given up, so rows may differ from the source's"),

@@ -1,4 +1,4 @@
-//! Rows of the replica in the shape of a table's newest columns.
+//! Scans of the replica, with every row converted to the table's current columns.
 
 use crate::admin::scan::{Scan, ScanAt, ScanError, ScanRow};
 use crate::applier::Reader;
@@ -9,12 +9,12 @@ use crate::record::{Cell, TableSchema};
 use crate::tablet::{KeyRange, TabletError, VersionedRow};
 use futures::stream::{StreamExt, try_unfold};
 
-/// A table's rows as a stream of pages, each row in the shape of the newest columns.
+/// Returns a table's rows as a stream of pages, each row converted to the current columns.
 pub(super) fn rows(reader: Reader, schema: TableSchema, at: ReadPoint) -> Scan {
     let columns = schema.columns.clone();
-    let shapes = Shapes { versions: reader.schemas().of(schema.table).to_vec(), newest: schema };
-    let scan = reader.scan(shapes.newest.table, at, false);
-    let pages = try_unfold((scan, shapes), |(mut scan, shapes)| async move {
+    let schemas = TableVersions { versions: reader.schemas().of(schema.table).to_vec(), newest: schema };
+    let scan = reader.scan(schemas.newest.table, at, false);
+    let pages = try_unfold((scan, schemas), |(mut scan, shapes)| async move {
         let page = scan.next().await.map_err(|error| match error {
             TabletError::TooOld { .. } => ScanError::NotServed(error.to_string()),
             error => ScanError::Failed(error.to_string()),
@@ -26,7 +26,7 @@ pub(super) fn rows(reader: Reader, schema: TableSchema, at: ReadPoint) -> Scan {
     Scan { columns, rows: pages.boxed() }
 }
 
-/// Those of a table of one's own, in key order.
+/// Returns a local table's rows, in key order.
 pub(super) fn local_rows(tables: &LocalTables, table: AnyTable, at: ScanAt) -> Result<Scan, ScanError> {
     let failed = |error: LocalError| match error.reason {
         Reason::TimeNotKept | Reason::Expired => ScanError::NotServed(error.message),
@@ -42,27 +42,27 @@ pub(super) fn local_rows(tables: &LocalTables, table: AnyTable, at: ScanAt) -> R
     Ok(Scan { columns, rows: pages.boxed() })
 }
 
-/// A table's shapes: rows follow the one under which they were written.
-struct Shapes {
+/// A table's schema versions. A stored row has the layout of the version under which it was written.
+struct TableVersions {
     versions: Vec<TableSchema>,
     newest: TableSchema,
 }
 
-impl Shapes {
-    /// A row in the newest shape: a column that it was written without is NULL, one that is gone is left out.
+impl TableVersions {
+    /// Converts a row to the newest schema. Columns added since it was written are NULL, and dropped ones are omitted.
     fn row(&self, versioned: VersionedRow) -> Option<ScanRow> {
         let row = versioned.row?;
         let text = |cell: Option<&Cell>| match cell {
             Some(Cell::Text(text)) => Some(text.clone()),
             Some(Cell::Null | Cell::Unchanged) | None => None,
         };
-        let written = |shape: &&TableSchema| shape.version == row.schema_version;
-        let cells = match self.versions.iter().find(written).filter(|shape| shape.version != self.newest.version) {
-            None => (0..self.newest.columns.len()).map(|place| text(row.cells.get(place))).collect(),
-            Some(shape) => {
-                let place = |name: &str| shape.columns.iter().position(|column| column.name == name);
+        let written = |schema: &&TableSchema| schema.version == row.schema_version;
+        let cells = match self.versions.iter().find(written).filter(|schema| schema.version != self.newest.version) {
+            None => (0..self.newest.columns.len()).map(|index| text(row.cells.get(index))).collect(),
+            Some(schema) => {
+                let index_of = |name: &str| schema.columns.iter().position(|column| column.name == name);
                 let columns = self.newest.columns.iter();
-                columns.map(|column| text(place(&column.name).and_then(|place| row.cells.get(place)))).collect()
+                columns.map(|column| text(index_of(&column.name).and_then(|place| row.cells.get(place)))).collect()
             }
         };
         Some(ScanRow { cells, time: versioned.time })

@@ -1,4 +1,4 @@
-//! The state of every table: from what the log says of its copy, and from what the last check has found.
+//! Derives each table's state from its copy in the transaction log and from the results of the last check.
 
 use crate::admin::status::{TableState, TableStatus};
 use crate::applier::{StreamCheck, StreamProgress, TableCheck};
@@ -7,44 +7,44 @@ use crate::problem::Problem;
 use crate::tablet::schema::TableProblems;
 use std::collections::BTreeMap;
 
-/// What is known of one stream's tables.
+/// Everything that is known about one stream's tables.
 pub(super) struct Evidence<'a> {
     pub(super) copies: &'a [TableCopy],
-    /// Its open incidents, by table.
+    /// The stream's open incidents, by table.
     pub(super) incidents: BTreeMap<&'a str, &'a TableEvent>,
     /// Tables in which two source servers had the same key.
     pub(super) overlaps: &'a TableProblems,
     pub(super) progress: &'a StreamProgress,
-    /// Its source defines no tables that the replica could be compared with.
+    /// Whether the source defines no tables that the replica could be compared with.
     pub(super) needs_no_check: bool,
     pub(super) check: Option<&'a StreamCheck>,
     pub(super) has_check_expired: bool,
-    /// The table that holds the stream up.
+    /// The table that blocks the stream.
     pub(super) blocking: Option<&'a str>,
 }
 
 impl Evidence<'_> {
-    /// Adds the tables' problems to `problems`.
+    /// Returns each table's state, and adds the tables' problems to `problems`.
     pub(super) fn states(
         &self,
         is_visible: impl Fn(&TableCopy) -> bool,
         problems: &mut Vec<Problem>,
     ) -> Vec<TableStatus> {
         let published = self.copies.iter().map(|copy| (&*copy.table, Some(copy)));
-        let left =
+        let unpublished =
             self.incidents.iter().filter(|(_, event)| ***event == TableEvent::Left).map(|(table, _)| (*table, None));
         let state = |(name, copy): (&str, Option<&TableCopy>)| {
             let (state, problem) = self.state(name, copy.filter(|copy| !is_visible(copy)));
             problems.extend(problem.cloned());
             TableStatus { name: name.to_owned(), state }
         };
-        published.chain(left).map(state).collect()
+        published.chain(unpublished).map(state).collect()
     }
 
     fn state(&self, table: &str, unfinished: Option<&TableCopy>) -> (TableState, Option<&Problem>) {
         let (copying, check) = (&self.progress.copy, self.check.and_then(|check| check.tables.get(table)));
         let state = match (unfinished.map(|copy| copy.state), self.incidents.get(table), check) {
-            (Some(_), ..) if copying.cut_off.iter().any(|failed| failed == table) && copying.cause.is_some() => {
+            (Some(_), ..) if copying.interrupted.iter().any(|failed| failed == table) && copying.cause.is_some() => {
                 TableState::CopyFailing
             }
             (Some(CopyState::Pending), ..) => TableState::CopyPending,

@@ -1,4 +1,4 @@
-//! Operations that each succeed or fail by themselves. Those that succeed share one commit.
+//! Batches of operations that succeed or fail independently. The successful writes share one commit.
 
 use super::wire;
 use crate::applier::ScanAt;
@@ -16,27 +16,27 @@ pub(super) async fn run(
     let transaction = tables.begin(ScanAt::Safe)?;
     let is_read = |operation: &pb::Operation| matches!(operation.operation, Some(Operation::Get(_)));
     let mut results = vec![OperationResult::default(); operations.len()];
-    // Reads come first: none shows a write whose commit may fail.
+    // Run the reads first, so that none of them sees a write whose commit may still fail.
     let (reads, writes): (Vec<_>, Vec<_>) =
         operations.into_iter().enumerate().partition(|(_, operation)| is_read(operation));
     let (mut written, mut bytes) = (Vec::new(), 0);
-    for (place, operation) in reads.into_iter().chain(writes) {
+    for (index, operation) in reads.into_iter().chain(writes) {
         let is_write = !is_read(&operation);
-        let done = match !is_write && bytes > GRPC_MESSAGE_BYTES_MAX / 2 {
+        let result = match !is_write && bytes > GRPC_MESSAGE_BYTES_MAX / 2 {
             true => Err(Reason::TooLarge.error("the answer is full; ask for this row in another batch")),
             false => run_one(&transaction, operation).await,
         };
-        match done {
-            Ok(_) if is_write => written.push(place),
-            Ok(row) => results[place].row = row,
-            Err(error) => results[place].error = Some(error.into()),
+        match result {
+            Ok(_) if is_write => written.push(index),
+            Ok(row) => results[index].row = row,
+            Err(error) => results[index].error = Some(error.into()),
         }
-        bytes += results[place].encoded_len();
-        // Operations that wait for nothing would keep the thread.
+        bytes += results[index].encoded_len();
+        // Yield, because operations that never wait would otherwise monopolize the thread.
         tokio::task::consume_budget().await;
     }
     if let Err(error) = transaction.commit().await {
-        written.into_iter().for_each(|place| results[place].error = Some(error.clone().into()));
+        written.into_iter().for_each(|index| results[index].error = Some(error.clone().into()));
     }
     Ok(results)
 }

@@ -1,4 +1,4 @@
-//! A client of LocalService.
+//! The Rust client for LocalService.
 
 use super::wire::{self, from_status};
 use crate::access::Address;
@@ -13,10 +13,10 @@ use crate::tablet::Trimmed;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-/// One text a column; `None` is NULL.
+/// A row with one text value per column. `None` is NULL.
 pub type TextRow = Vec<Option<String>>;
 
-/// Each names its table first.
+/// One operation of a batch. The first field is the table name.
 #[derive(Clone, Copy, Debug)]
 pub enum BatchOperation<'a> {
     Get(&'a str, &'a [&'a str]),
@@ -25,19 +25,18 @@ pub enum BatchOperation<'a> {
     Delete(&'a str, &'a [&'a str]),
 }
 
-/// The tables of one's own at a daemon. It connects when it is first called, and again whenever it must. Clones share the
-/// connection. Every call fails with a [`LocalError`].
+/// A client for a daemon's local tables. It connects on first use and reconnects as needed. Clones share the connection. All calls report failure as a [`LocalError`].
 #[derive(Clone, Debug)]
 pub struct LocalClient(LocalServiceClient<Channel>);
 
-/// What a call answered that changes nothing for good.
-fn answer<T>(answer: Result<Response<T>, Status>) -> Result<T, LocalError> {
+/// Converts the response to a call without durable effects. A missing response is reported as `Unavailable`.
+fn or_unavailable<T>(answer: Result<Response<T>, Status>) -> Result<T, LocalError> {
     answer.map(Response::into_inner).map_err(|status| from_status(&status, Reason::Unavailable))
 }
 
-/// What a call answered that may have happened without an answer.
-fn decision<T>(answer: Result<Response<T>, Status>) -> Result<T, LocalError> {
-    answer.map(Response::into_inner).map_err(|status| from_status(&status, Reason::OutcomeUnknown))
+/// Converts the response to a call that may have taken effect. A missing response is reported as `OutcomeUnknown`.
+fn or_outcome_unknown<T>(response: Result<Response<T>, Status>) -> Result<T, LocalError> {
+    response.map(Response::into_inner).map_err(|status| from_status(&status, Reason::OutcomeUnknown))
 }
 
 fn key(values: &[&str]) -> pb::Key {
@@ -49,7 +48,7 @@ fn row<T: AsRef<str>>(cells: &[Option<T>]) -> pb::Row {
 }
 
 impl LocalClient {
-    /// To be called within a tokio runtime.
+    /// Creates a client. Must be called within a tokio runtime.
     pub fn new(daemon: impl Into<Address>) -> Result<Self, LocalError> {
         let channel = daemon.into().channel().map_err(|error| Reason::BadRequest.error(error.to_string()))?;
         Ok(Self(LocalServiceClient::new(channel).max_decoding_message_size(GRPC_ROWS_BYTES_MAX)))
@@ -58,16 +57,16 @@ impl LocalClient {
     pub async fn create_table(&self, name: &str, columns: Vec<LocalColumn>) -> Result<(), LocalError> {
         let request =
             pb::CreateTableRequest { name: name.into(), columns: columns.into_iter().map(Into::into).collect() };
-        decision(self.0.clone().create_table(request).await).map(drop)
+        or_outcome_unknown(self.0.clone().create_table(request).await).map(drop)
     }
 
     pub async fn drop_table(&self, name: &str) -> Result<(), LocalError> {
-        decision(self.0.clone().drop_table(pb::DropTableRequest { name: name.into() }).await).map(drop)
+        or_outcome_unknown(self.0.clone().drop_table(pb::DropTableRequest { name: name.into() }).await).map(drop)
     }
 
-    /// Each with its columns.
+    /// Returns the name and columns of each local table.
     pub async fn tables(&self) -> Result<Vec<(String, Vec<LocalColumn>)>, LocalError> {
-        let tables = answer(self.0.clone().list_tables(pb::ListTablesRequest {}).await)?.tables;
+        let tables = or_unavailable(self.0.clone().list_tables(pb::ListTablesRequest {}).await)?.tables;
         Ok(tables.into_iter().map(|table| (table.name, table.columns.into_iter().map(Into::into).collect())).collect())
     }
 
@@ -75,19 +74,19 @@ impl LocalClient {
         self.begin_at(None).await
     }
 
-    /// At a time it only reads.
+    /// Begins a transaction. With `as_of`, it is read-only and reads at that time.
     pub async fn begin_at(&self, as_of: Option<HybridTime>) -> Result<RemoteTransaction, LocalError> {
-        let begun = answer(self.0.clone().begin(pb::BeginRequest { as_of: as_of.map(HybridTime::to_u64) }).await)?;
-        Ok(self.transaction(begun.transaction))
+        let response = or_unavailable(self.0.clone().begin(pb::BeginRequest { as_of: as_of.map(HybridTime::to_u64) }).await)?;
+        Ok(self.transaction(response.transaction))
     }
 
-    /// The transaction of this id. With an empty one, each read has a snapshot of its own.
+    /// Returns a handle to the transaction with this ID. With an empty ID, each read uses its own snapshot.
     #[must_use]
     pub fn transaction(&self, id: impl Into<String>) -> RemoteTransaction {
         RemoteTransaction { client: self.0.clone(), id: id.into() }
     }
 
-    /// For each operation the row that it has read, or its error.
+    /// Runs a batch. For each operation, returns the row that it read (if any) or its error.
     pub async fn batch(
         &self,
         operations: &[BatchOperation<'_>],
@@ -105,15 +104,15 @@ impl LocalClient {
         let result = |result: pb::OperationResult| {
             result.error.map_or_else(|| result.row.map(wire::cells).transpose(), |error| Err(error.into()))
         };
-        Ok(decision(self.0.clone().batch(request).await)?.results.into_iter().map(result).collect())
+        Ok(or_outcome_unknown(self.0.clone().batch(request).await)?.results.into_iter().map(result).collect())
     }
 
     pub async fn trim(&self) -> Result<Trimmed, LocalError> {
-        answer(self.0.clone().trim(pb::TrimRequest {}).await).map(Into::into)
+        or_unavailable(self.0.clone().trim(pb::TrimRequest {}).await).map(Into::into)
     }
 }
 
-/// One that is dropped stays open until its time is over.
+/// A handle to a transaction at the daemon. Dropping it leaves the transaction open until it times out.
 #[derive(Clone, Debug)]
 pub struct RemoteTransaction {
     client: LocalServiceClient<Channel>,
@@ -123,10 +122,10 @@ pub struct RemoteTransaction {
 impl RemoteTransaction {
     pub async fn get(&self, table: &str, values: &[&str]) -> Result<Option<TextRow>, LocalError> {
         let request = pb::GetRequest { transaction: self.id.clone(), table: table.into(), key: Some(key(values)) };
-        answer(self.client.clone().get(request).await)?.row.map(wire::cells).transpose()
+        or_unavailable(self.client.clone().get(request).await)?.row.map(wire::cells).transpose()
     }
 
-    /// The rows from one key on and below another, in key order. An empty bound is none, and so is the limit 0.
+    /// Returns the rows from the key `from` (inclusive) to the key `below` (exclusive), in key order. An empty bound means unbounded, and a `limit` of 0 means no limit.
     pub async fn scan(
         &self,
         table: &str,
@@ -136,7 +135,7 @@ impl RemoteTransaction {
     ) -> Result<Vec<TextRow>, LocalError> {
         let (from, below) = (Some(key(from)), Some(key(below)));
         let request = pb::ScanRequest { transaction: self.id.clone(), table: table.into(), from, below, limit };
-        let (mut pages, mut rows) = (answer(self.client.clone().scan(request).await)?, Vec::new());
+        let (mut pages, mut rows) = (or_unavailable(self.client.clone().scan(request).await)?, Vec::new());
         while let Some(page) = pages.message().await.map_err(|status| from_status(&status, Reason::Unavailable))? {
             rows.extend(page.rows.into_iter().map(wire::cells));
         }
@@ -147,33 +146,33 @@ impl RemoteTransaction {
         self.write(table, rows.iter().map(|cells| row(cells)).collect(), false).await
     }
 
-    /// As [`Self::put`], for keys that have no rows.
+    /// Like [`Self::put`], but fails if a key already exists.
     pub async fn insert<T: AsRef<str>>(&self, table: &str, rows: &[Vec<Option<T>>]) -> Result<(), LocalError> {
         self.write(table, rows.iter().map(|cells| row(cells)).collect(), true).await
     }
 
     async fn write(&self, table: &str, rows: Vec<pb::Row>, only_new: bool) -> Result<(), LocalError> {
         let request = pb::PutRequest { transaction: self.id.clone(), table: table.into(), rows, only_new };
-        answer(self.client.clone().put(request).await).map(drop)
+        or_unavailable(self.client.clone().put(request).await).map(drop)
     }
 
     pub async fn delete(&self, table: &str, values: &[&str]) -> Result<(), LocalError> {
         let request = pb::DeleteRequest { transaction: self.id.clone(), table: table.into(), keys: vec![key(values)] };
-        answer(self.client.clone().delete(request).await).map(drop)
+        or_unavailable(self.client.clone().delete(request).await).map(drop)
     }
 
-    /// After [`Reason::OutcomeUnknown`], ask [`Self::outcome`].
+    /// Commits the transaction. After [`Reason::OutcomeUnknown`], call [`Self::outcome`].
     pub async fn commit(&self) -> Result<HybridTime, LocalError> {
-        let committed = decision(self.client.clone().commit(pb::CommitRequest { transaction: self.id.clone() }).await)?;
+        let committed = or_outcome_unknown(self.client.clone().commit(pb::CommitRequest { transaction: self.id.clone() }).await)?;
         Ok(HybridTime::from_u64(committed.hybrid_time))
     }
 
     pub async fn rollback(&self) -> Result<(), LocalError> {
-        answer(self.client.clone().rollback(pb::RollbackRequest { transaction: self.id.clone() }).await).map(drop)
+        or_unavailable(self.client.clone().rollback(pb::RollbackRequest { transaction: self.id.clone() }).await).map(drop)
     }
 
     pub async fn outcome(&self) -> Result<TransactionOutcome, LocalError> {
-        answer(self.client.clone().get_outcome(pb::GetOutcomeRequest { transaction: self.id.clone() }).await)
+        or_unavailable(self.client.clone().get_outcome(pb::GetOutcomeRequest { transaction: self.id.clone() }).await)
             .map(Into::into)
     }
 }

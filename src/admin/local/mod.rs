@@ -1,4 +1,4 @@
-//! Tables of one's own over gRPC: the service on the admin listener, and a client for it.
+//! Local tables over gRPC: the service on the admin listener, and its client.
 
 mod batch;
 mod client;

@@ -1,4 +1,4 @@
-//! The transactions that gRPC clients have begun, by their ids.
+//! The transactions that gRPC clients have started, by ID.
 
 use crate::applier::local::{LocalTables, LocalTransaction, TransactionOutcome, already_committed};
 use crate::limits::{LOCAL_ENDED_KEPT, LOCAL_HORIZON_EVERY};
@@ -10,8 +10,8 @@ use std::sync::Arc;
 #[derive(Default)]
 pub struct Registry {
     open: Mutex<HashMap<String, Arc<LocalTransaction>>>,
-    /// How the newest ones ended of which the log says nothing. Ids sort by their time.
-    ended: Mutex<BTreeMap<String, LocalError>>,
+    /// The outcomes of the most recently finished transactions that the transaction log has no record of. IDs sort by time.
+    finished: Mutex<BTreeMap<String, LocalError>>,
 }
 
 impl Registry {
@@ -19,18 +19,18 @@ impl Registry {
         self.open.lock().insert(id, transaction);
     }
 
-    /// The transaction if it is open; else how it has ended.
+    /// Returns the transaction if it is open, or else an error that describes its outcome.
     pub(super) async fn find(&self, tables: &LocalTables, id: &str) -> Result<Arc<LocalTransaction>, LocalError> {
         let found = self.open.lock().get(id).cloned();
-        let ended = match found {
+        let outcome = match found {
             Some(transaction) => match transaction.check_open() {
                 Ok(()) => return Ok(transaction),
-                Err(ended) => Some(ended),
+                Err(outcome) => Some(outcome),
             },
-            None => self.ended.lock().get(id).cloned(),
+            None => self.finished.lock().get(id).cloned(),
         };
-        if let Some(ended) = ended.filter(|ended| ended.reason != Reason::OutcomeUnknown) {
-            return Err(ended);
+        if let Some(error) = outcome.filter(|ended| ended.reason != Reason::OutcomeUnknown) {
+            return Err(error);
         }
         Err(match tables.outcome(id).await? {
             TransactionOutcome::Committed(time) => already_committed(time),
@@ -44,33 +44,33 @@ impl Registry {
         })
     }
 
-    /// Whether it committed without a write.
-    pub(super) fn has_only_read(&self, id: &str) -> bool {
-        self.ended.lock().get(id).is_some_and(|ended| ended.reason == Reason::AlreadyCommitted)
+    /// Whether the transaction committed without writing anything.
+    pub(super) fn committed_read_only(&self, id: &str) -> bool {
+        self.finished.lock().get(id).is_some_and(|outcome| outcome.reason == Reason::AlreadyCommitted)
     }
 
-    /// Lets go of a transaction. `ended` is what later calls hear, unless the log tells them.
-    pub(super) fn remove(&self, id: &str, ended: Option<LocalError>) {
-        if let Some(end) = ended {
-            let mut ended = self.ended.lock();
-            ended.insert(id.to_owned(), end);
-            if ended.len() > LOCAL_ENDED_KEPT {
-                ended.pop_first();
+    /// Removes a transaction. `outcome` is the error that later calls receive, or `None` if the transaction log has the outcome.
+    pub(super) fn remove(&self, id: &str, outcome: Option<LocalError>) {
+        if let Some(error) = outcome {
+            let mut finished = self.finished.lock();
+            finished.insert(id.to_owned(), error);
+            if finished.len() > LOCAL_ENDED_KEPT {
+                finished.pop_first();
             }
         }
         let removed = self.open.lock().remove(id);
         drop(removed);
     }
 
-    /// Lets go of those whose clients have vanished, for as long as it is polled.
-    pub async fn keep_tidy(&self) {
+    /// Periodically removes transactions that are no longer open, such as those of lost clients. Runs for as long as it is polled.
+    pub async fn run_cleanup(&self) {
         loop {
             tokio::time::sleep(LOCAL_HORIZON_EVERY).await;
             let all: Vec<_> =
                 self.open.lock().iter().map(|(id, transaction)| (id.clone(), Arc::clone(transaction))).collect();
             for (id, transaction) in all {
-                if let Err(ended) = transaction.check_open() {
-                    self.remove(&id, Some(ended).filter(|ended| ended.reason != Reason::AlreadyCommitted));
+                if let Err(outcome) = transaction.check_open() {
+                    self.remove(&id, Some(outcome).filter(|ended| ended.reason != Reason::AlreadyCommitted));
                 }
             }
         }

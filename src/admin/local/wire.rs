@@ -1,4 +1,4 @@
-//! Messages of `local.proto`, and errors as statuses.
+//! Conversions for the messages of `local.proto`, and between errors and gRPC statuses.
 
 use crate::applier::local::TransactionOutcome;
 use crate::local::{LocalError, Reason, Values};
@@ -33,28 +33,28 @@ const REASONS: [(Reason, pb::Reason, Code); 21] = [
     (Reason::Unavailable, pb::Reason::Unavailable, Code::Unavailable),
 ];
 
-/// Characters of a status' texts. They travel in headers, which clients take up to 8 KiB of.
-const STATUS_CHARACTERS: usize = 320;
+/// The maximum length of the texts in a status, in characters. They are sent in headers, which clients limit to 8 KiB.
+const STATUS_CHARS_MAX: usize = 320;
 
-fn on_the_wire(reason: Reason) -> (pb::Reason, Code) {
-    let found = REASONS.iter().find(|(of, ..)| *of == reason);
+fn wire_reason(reason: Reason) -> (pb::Reason, Code) {
+    let found = REASONS.iter().find(|(candidate, ..)| *candidate == reason);
     found.map_or((pb::Reason::Unspecified, Code::Internal), |(_, reason, code)| (*reason, *code))
 }
 
-/// Its beginning and its end, where the way on is said.
-fn shortened(text: &str, most: usize) -> String {
+/// Shortens a text by removing its middle. The end is kept because it contains the remedy.
+fn shortened(text: &str, max_chars: usize) -> String {
     let characters = text.chars().count();
-    if characters <= most {
+    if characters <= max_chars {
         return text.to_owned();
     }
-    text.chars().take(most / 2).chain(['…']).chain(text.chars().skip(characters - most / 2)).collect()
+    text.chars().take(max_chars / 2).chain(['…']).chain(text.chars().skip(characters - max_chars / 2)).collect()
 }
 
 impl From<LocalError> for pb::Error {
     fn from(error: LocalError) -> Self {
         let (key, winner) = error.conflict.map(|conflict| (pb::Key { values: conflict.0 }, conflict.1)).unzip();
         Self {
-            reason: on_the_wire(error.reason).0.into(),
+            reason: wire_reason(error.reason).0.into(),
             message: error.message,
             key,
             winner: winner.flatten().unwrap_or_default(),
@@ -65,7 +65,7 @@ impl From<LocalError> for pb::Error {
 impl From<pb::Error> for LocalError {
     fn from(error: pb::Error) -> Self {
         let reason =
-            REASONS.iter().find(|(_, of, _)| *of == error.reason()).map_or(Reason::Unavailable, |(reason, ..)| *reason);
+            REASONS.iter().find(|(_, candidate, _)| *candidate == error.reason()).map_or(Reason::Unavailable, |(reason, ..)| *reason);
         let winner = Some(error.winner).filter(|winner| !winner.is_empty());
         Self { reason, message: error.message, conflict: error.key.map(|key| Box::new((key.values, winner))) }
     }
@@ -73,26 +73,26 @@ impl From<pb::Error> for LocalError {
 
 impl From<LocalError> for Status {
     fn from(error: LocalError) -> Self {
-        let ((reason, code), mut details) = (on_the_wire(error.reason), pb::Error::from(error));
-        details.message = shortened(&details.message, STATUS_CHARACTERS);
+        let ((reason, code), mut details) = (wire_reason(error.reason), pb::Error::from(error));
+        details.message = shortened(&details.message, STATUS_CHARS_MAX);
         if let Some(pb::Key { values }) = &mut details.key {
-            let most = STATUS_CHARACTERS / values.len().max(1);
-            values.iter_mut().for_each(|value| *value = shortened(value, most));
+            let max_chars = STATUS_CHARS_MAX / values.len().max(1);
+            values.iter_mut().for_each(|value| *value = shortened(value, max_chars));
         }
         let text = format!("{}: {}", reason.as_str_name().trim_start_matches("REASON_"), details.message);
         Self::with_details(code, text, details.encode_to_vec().into())
     }
 }
 
-/// A status without details is no answer of the service's: the call gets `unanswered`, unless it was not let in.
-pub(super) fn from_status(status: &Status, unanswered: Reason) -> LocalError {
+/// Converts a status to an error. A status without details did not come from the service and gets the reason `fallback`, unless the call was rejected before it reached the service.
+pub(super) fn from_status(status: &Status, fallback: Reason) -> LocalError {
     match (pb::Error::decode(status.details()), status.code()) {
         (Ok(error), _) if error.reason != 0 => error.into(),
         (_, Code::PermissionDenied | Code::Unauthenticated | Code::Unimplemented) => {
             Reason::BadRequest.error(describe(status))
         }
         (_, Code::OutOfRange) => Reason::TooLarge.error(describe(status)),
-        _ => unanswered.error(describe(status)),
+        _ => fallback.error(describe(status)),
     }
 }
 

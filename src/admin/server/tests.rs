@@ -10,7 +10,7 @@ use bytes::Bytes;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
-/// A daemon with one transaction and a few tables.
+/// A fake daemon with one transaction and a few tables.
 struct Fake;
 
 #[async_trait::async_trait]
@@ -63,7 +63,7 @@ impl Inspect for Fake {
         match table {
             "public.t" => stream::iter([
                 Ok(verify::Event::Progress(verify::Progress::default())),
-                Ok(verify::Event::Verdict(verify::Verdict { source_rows: 3, ..verify::Verdict::default() })),
+                Ok(verify::Event::Finished(verify::TableResult { source_rows: 3, ..verify::TableResult::default() })),
             ])
             .boxed(),
             "public.endless" => stream::pending().boxed(),
@@ -76,7 +76,7 @@ async fn serve() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let health = Health::default();
-    health.running(Some(Arc::new(Fake)));
+    health.set_running(Some(Arc::new(Fake)));
     tokio::spawn(admin(listener, Arc::new(Fake), health, std::future::pending()));
     address.to_string()
 }
@@ -86,7 +86,7 @@ async fn client() -> AdminClient {
 }
 
 #[tokio::test]
-async fn status_and_explanations_come_back_as_they_were() {
+async fn status_and_explanations_round_trip() {
     let mut client = client().await;
     assert_eq!(client.status().await.unwrap(), status::tests::sample());
     let explanations = client.explain("order-4711").await.unwrap();
@@ -96,7 +96,7 @@ async fn status_and_explanations_come_back_as_they_were() {
 }
 
 #[tokio::test]
-async fn a_scan_brings_every_row() {
+async fn a_scan_returns_every_row() {
     let mut client = client().await;
     let mut rows = client.scan("public.t", ScanAt::Safe).await.unwrap();
     assert_eq!(rows.columns.iter().map(|column| column.name.as_str()).collect::<Vec<_>>(), ["id", "b"]);
@@ -114,7 +114,7 @@ async fn a_scan_brings_every_row() {
 }
 
 #[tokio::test]
-async fn a_scan_that_breaks_never_ends_well() {
+async fn an_interrupted_scan_never_reports_success() {
     let mut client = client().await;
     let mut rows = client.scan("public.broken", ScanAt::Safe).await.unwrap();
     assert_eq!(rows.next().await.unwrap().unwrap().len(), 100);
@@ -126,11 +126,11 @@ async fn a_scan_that_breaks_never_ends_well() {
 }
 
 #[tokio::test]
-async fn scans_are_bounded_and_given_back() {
+async fn scans_are_limited_and_release_their_permits() {
     let url = format!("http://{}", serve().await);
     let mut open = Vec::new();
     for _ in 0..limits::SCANS_MAX {
-        // A connection each: scans that nobody reads fill a shared connection's window.
+        // Use one connection per scan, because unread scans would fill a shared connection's flow-control window.
         let mut client = AdminClient::connect(&url).await.unwrap();
         open.push((client.scan("public.endless", ScanAt::Safe).await.unwrap(), client));
     }
@@ -138,20 +138,20 @@ async fn scans_are_bounded_and_given_back() {
     let error = client.scan("public.t", ScanAt::Safe).await.err().unwrap();
     assert!(error.to_string().contains("scans are running"), "{error}");
     drop(open);
-    // The server hears of a dropped stream by a message of its own; the next scan may overtake it.
+    // The server learns of a dropped stream from a separate message, which the next scan may overtake.
     while let Err(error) = client.scan("public.t", ScanAt::Safe).await {
         assert!(error.to_string().contains("scans are running"), "{error}");
     }
 }
 
 #[tokio::test]
-async fn nobody_there_is_said_clearly() {
+async fn an_unreachable_daemon_is_reported_clearly() {
     let error = AdminClient::connect("http://127.0.0.1:1").await.err().unwrap();
     assert!(matches!(error, ClientError::Unreachable { .. }));
     assert!(error.to_string().contains("Connection refused"), "{error}");
 }
 
-/// The status line's code and the body of a GET.
+/// Sends a GET request, and returns the status code and the body.
 async fn get_text(address: &str, path: &str) -> (u16, String) {
     let mut socket = tokio::net::TcpStream::connect(address).await.unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
@@ -163,7 +163,7 @@ async fn get_text(address: &str, path: &str) -> (u16, String) {
 }
 
 #[tokio::test]
-async fn http_stands_on_the_same_port() {
+async fn http_is_served_on_the_same_port() {
     let address = serve().await;
     let (code, body) = get_text(&address, "/status").await;
     assert_eq!((code, serde_json::from_str::<status::Status>(&body).unwrap()), (200, status::tests::sample()));
@@ -171,7 +171,7 @@ async fn http_stands_on_the_same_port() {
     assert_eq!((code, serde_json::from_str::<Vec<Explanation>>(&body).unwrap().len()), (200, 2));
     assert_eq!(get_text(&address, "/explain/nothing").await, (404, "[]".to_owned()));
     assert_eq!(get_text(&address, "/livez").await, (200, "ok\n".to_owned()));
-    // The first sample is taken when the listener is.
+    // The first sample is taken when the listener starts.
     let history: serde_json::Value = loop {
         let (code, body) = get_text(&address, "/history").await;
         assert_eq!(code, 200);
@@ -187,7 +187,7 @@ async fn http_stands_on_the_same_port() {
 }
 
 #[tokio::test]
-async fn metrics_are_rendered_beside_health() {
+async fn metrics_and_probes_share_a_listener() {
     let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
     let handle = recorder.handle();
     ::metrics::with_local_recorder(&recorder, || ::metrics::counter!(crate::metrics::LOG_APPENDS).increment(3));
@@ -200,9 +200,9 @@ async fn metrics_are_rendered_beside_health() {
     let (code, body) = get_text(&address, "/metrics").await;
     assert!(code == 200 && body.contains("untorn_log_appends_total 3"), "{body}");
     assert_eq!(get_text(&address, "/readyz").await, (503, "not ready: it is starting\n".to_owned()));
-    health.running(None);
+    health.set_running(None);
     assert_eq!(get_text(&address, "/readyz").await, (200, "ready\n".to_owned()));
-    health.draining();
+    health.set_draining();
     assert_eq!(get_text(&address, "/readyz").await, (503, "not ready: it is draining\n".to_owned()));
     assert_eq!(get_text(&address, "/livez").await.0, 200);
     stop.send(()).unwrap();
@@ -210,13 +210,13 @@ async fn metrics_are_rendered_beside_health() {
 }
 
 #[tokio::test]
-async fn one_verification_runs_at_a_time_and_ends_with_its_verdict() {
+async fn one_verification_runs_at_a_time_and_ends_with_its_result() {
     let mut client = client().await;
     assert_eq!(client.verify_tables().await.unwrap(), ["public.t"]);
     let mut events = client.verify("public.t").await.unwrap();
     assert!(matches!(events.next().await, Ok(verify::Event::Progress(_))));
-    assert!(matches!(events.next().await, Ok(verify::Event::Verdict(verdict)) if verdict.source_rows == 3));
-    assert!(matches!(events.next().await, Err(ClientError::CutOff(_))), "there is nothing behind a verdict");
+    assert!(matches!(events.next().await, Ok(verify::Event::Finished(result)) if result.source_rows == 3));
+    assert!(matches!(events.next().await, Err(ClientError::Truncated(_))), "there is nothing behind a verdict");
     drop(events);
     let mut none = client.verify("public.none").await.unwrap();
     assert!(matches!(none.next().await, Err(ClientError::Refused(text)) if text.contains("no server publishes")));

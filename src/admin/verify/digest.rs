@@ -1,14 +1,8 @@
-//! What two sides are compared by: a keyed 128-bit hash of each row, summed by ranges of the hash of its key. Pure.
+//! The checksums by which the two sides are compared: a keyed 128-bit hash of each row, summed over ranges of the hash of its key. Pure.
 //!
-//! **Why sums cannot cancel.** A range's checksum is the sum, modulo 2^128, of SipHash-1-3 (128 bits) over a row's key
-//! and its cells, under a random key that nobody knows before the run. Equal sums of different sets of rows therefore
-//! take luck of 2^-128. XOR would not do: two equal rows cancel each other, and so do two rows that were changed alike.
-//! The key is part of what is hashed, so values that changed places between two rows show; a row that is there twice
-//! counts twice. A sum does not care about order, and that matters: the servers sort by type and collation and replica
-//! tablets by bytes, so neither side has to sort or to hold what the other has not sent yet.
+//! **Why sums cannot cancel.** A range's checksum is the sum, modulo 2^128, of SipHash-1-3 (128 bits) over each row's key and cells, under a random key that is unknown before the run. Different sets of rows therefore have equal sums with a probability of 2^-128. XOR would not work: two equal rows cancel each other, and so do two rows that were changed in the same way. The row's key is hashed too, so values swapped between two rows are detected, and a duplicate row counts twice. A sum is independent of order, which matters because the servers sort by type and collation while replica tablets sort by bytes. Neither side has to sort, or to buffer rows that the other has not sent yet.
 //!
-//! **Why ranges of the hash.** They are equally full whatever the keys look like, also where one table lives on several
-//! servers and tablets, so a few rows that differ spoil a few ranges of about ten rows each.
+//! **Why ranges of the hash.** They are evenly filled whatever the keys look like, even when a table is spread over several servers and tablets. A few differing rows thus affect only a few ranges of about ten rows each.
 
 use crate::record::{Cell, Column, Key};
 use siphasher::sip128::{Hasher128, SipHasher13};
@@ -19,21 +13,20 @@ use std::hash::Hasher;
 #[derive(Clone, Copy, Debug)]
 pub struct DigestKey(pub u64, pub u64);
 
-/// Where each column's value stands in a row, by what its name hashes to: rows of different shapes are compared by
-/// name, and a column that a row was written without is NULL.
+/// The index of each column in a row, ordered by the hash of the column's name. Rows of different schema versions are thus compared by column name, and a column that a row was written without counts as NULL.
 #[derive(Clone, Debug)]
 pub struct Columns {
-    /// The hash of the name, and the place.
-    places: Vec<(u64, usize)>,
+    /// Pairs of name hash and column index.
+    indexes: Vec<(u64, usize)>,
     names: Vec<String>,
 }
 
-/// What a row is compared by.
+/// The hashes by which a row is compared.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Digest {
-    /// Which of 2^64 parts of the hash space the key belongs to.
-    pub part: u64,
-    /// The row, its key included.
+    /// The hash of the row's key, which determines its range.
+    pub key_hash: u64,
+    /// The hash of the row, including its key.
     pub row: u128,
 }
 
@@ -42,7 +35,7 @@ impl DigestKey {
         SipHasher13::new_with_keys(self.0, self.1)
     }
 
-    /// The places of these columns.
+    /// Indexes these columns by the hashes of their names.
     #[must_use]
     pub fn columns(self, columns: &[Column]) -> Columns {
         let hash = |column: &Column| {
@@ -50,9 +43,9 @@ impl DigestKey {
             hasher.write(column.name.as_bytes());
             hasher.finish128().h1
         };
-        let mut places: Vec<_> = columns.iter().enumerate().map(|(place, column)| (hash(column), place)).collect();
-        places.sort_unstable();
-        Columns { places, names: columns.iter().map(|column| column.name.clone()).collect() }
+        let mut indexes: Vec<_> = columns.iter().enumerate().map(|(index, column)| (hash(column), index)).collect();
+        indexes.sort_unstable();
+        Columns { indexes, names: columns.iter().map(|column| column.name.clone()).collect() }
     }
 
     /// The digest of a row.
@@ -61,50 +54,50 @@ impl DigestKey {
         let mut hasher = self.hasher();
         hasher.write_usize(key.0.len());
         hasher.write(&key.0);
-        let part = hasher.finish128().h1;
-        for (name, place) in &columns.places {
-            if let Some(value) = cells.get(*place).and_then(value) {
+        let key_hash = hasher.finish128().h1;
+        for (name, index) in &columns.indexes {
+            if let Some(value) = cells.get(*index).and_then(value) {
                 hasher.write_u64(*name);
                 hasher.write_usize(value.len());
                 hasher.write(value);
             }
         }
-        Digest { part, row: hasher.finish128().as_u128() }
+        Digest { key_hash, row: hasher.finish128().as_u128() }
     }
 
-    /// The hash of each column that is not NULL, by name: which ones differ?
+    /// Returns the hash of each non-NULL column by name, for finding out which columns differ.
     #[must_use]
     pub fn by_column(self, columns: &Columns, cells: &[Cell]) -> BTreeMap<String, u64> {
-        let hash = |(_, place): &(u64, usize)| {
+        let hash = |(_, index): &(u64, usize)| {
             let mut hasher = self.hasher();
-            hasher.write(value(cells.get(*place)?)?);
-            Some((columns.names.get(*place)?.clone(), hasher.finish128().h1))
+            hasher.write(value(cells.get(*index)?)?);
+            Some((columns.names.get(*index)?.clone(), hasher.finish128().h1))
         };
-        columns.places.iter().filter_map(hash).collect()
+        columns.indexes.iter().filter_map(hash).collect()
     }
 }
 
 impl Columns {
-    /// Without those that the other side does not have: what cannot be compared does not differ.
+    /// Removes the columns that are not in `known`. A column that the other side lacks cannot be compared, and is not a difference.
     #[must_use]
-    pub fn among(mut self, known: &[Column]) -> Self {
+    pub fn restricted_to(mut self, known: &[Column]) -> Self {
         let is_known = |name: &String| known.iter().any(|column| column.name == *name);
-        self.places.retain(|(_, place)| self.names.get(*place).is_some_and(is_known));
+        self.indexes.retain(|(_, index)| self.names.get(*index).is_some_and(is_known));
         self
     }
 
-    /// A row's cells in the order of these columns; one that the row was written without is NULL.
+    /// Returns a row's cells in the order of the `target` columns. A column that the row was written without is NULL.
     #[must_use]
-    pub fn ordered(&self, wanted: &[Column], cells: &[Cell]) -> Vec<Cell> {
+    pub fn ordered(&self, target: &[Column], cells: &[Cell]) -> Vec<Cell> {
         let cell = |column: &Column| {
-            let place = self.names.iter().position(|name| *name == column.name)?;
-            cells.get(place).cloned()
+            let index = self.names.iter().position(|name| *name == column.name)?;
+            cells.get(index).cloned()
         };
-        wanted.iter().map(|column| cell(column).unwrap_or(Cell::Null)).collect()
+        target.iter().map(|column| cell(column).unwrap_or(Cell::Null)).collect()
     }
 }
 
-/// A value's bytes; `None` is NULL. A value that was never filled equals no other.
+/// Returns a cell's bytes, or `None` for NULL. An `Unchanged` cell that was never filled in differs from every real value.
 fn value(cell: &Cell) -> Option<&[u8]> {
     match cell {
         Cell::Null => None,
@@ -113,12 +106,12 @@ fn value(cell: &Cell) -> Option<&[u8]> {
     }
 }
 
-/// The key of a row that has none: all of its values, so that equal rows are one key that is there several times.
+/// Builds a key from all values of a row of a keyless table, so that equal rows become one key that occurs several times.
 #[must_use]
-pub fn whole_row(cells: &[Cell]) -> Key {
+pub fn full_row_key(cells: &[Cell]) -> Key {
     let mut parts: Vec<Vec<u8>> = Vec::with_capacity(cells.len());
     for cell in cells {
-        // NULL and the empty text are told apart by a letter in front.
+        // A prefix character distinguishes NULL from the empty string.
         let mut part = vec![if value(cell).is_some() { b'=' } else { b'-' }];
         part.extend_from_slice(value(cell).unwrap_or_default());
         parts.push(part);
@@ -133,24 +126,23 @@ pub enum Side {
     Replica,
 }
 
-/// Checksums of all ranges of a table: what the source has is added, what the replica has is taken away, so that equal
-/// ranges end at zero.
+/// The checksums of all ranges of a table. Source rows are added and replica rows are subtracted, so equal ranges end at zero.
 #[derive(Debug)]
 pub struct Sums {
     sums: Vec<u128>,
-    /// Rows of both sides, which bounds the work of looking into a range.
+    /// The number of rows of both sides in each range, which bounds the work of examining it.
     rows: Vec<u32>,
 }
 
 impl Sums {
-    /// Of so many ranges, a power of two. How many rows there are nobody knows before: a server's estimate may be years old.
+    /// Creates the checksums for `ranges` ranges, which must be a power of two. The number of rows is not known in advance: a server's estimate may be years old.
     #[must_use]
     pub fn new(ranges: usize) -> Self {
         Self { sums: vec![0; ranges], rows: vec![0; ranges] }
     }
 
     pub fn count(&mut self, side: Side, digest: Digest) {
-        let range = self.range(digest.part);
+        let range = self.range(digest.key_hash);
         self.sums[range] = match side {
             Side::Source => self.sums[range].wrapping_add(digest.row),
             Side::Replica => self.sums[range].wrapping_sub(digest.row),
@@ -158,21 +150,21 @@ impl Sums {
         self.rows[range] = self.rows[range].saturating_add(1);
     }
 
-    /// The range of a part of the hash space. There is a power of two of ranges.
+    /// Returns the range that a key hash belongs to. The number of ranges is a power of two.
     #[must_use]
-    pub fn range(&self, part: u64) -> usize {
-        ((u128::from(part) * self.sums.len() as u128) >> 64) as usize
+    pub fn range(&self, key_hash: u64) -> usize {
+        ((u128::from(key_hash) * self.sums.len() as u128) >> 64) as usize
     }
 
-    /// The first ranges from `from` on that differ, as many as hold about `rows` rows, at least one; and where to go on.
+    /// Returns the differing ranges starting at `from`, as many as contain about `rows` rows but at least one, and the range to continue from.
     #[must_use]
     pub fn differing(&self, from: usize, rows: u64) -> (Vec<usize>, Option<usize>) {
-        let (mut found, mut held) = (Vec::new(), 0);
+        let (mut found, mut row_count) = (Vec::new(), 0);
         for (range, _) in self.sums.iter().enumerate().skip(from).filter(|(_, sum)| **sum != 0) {
-            if held >= rows && !found.is_empty() {
+            if row_count >= rows && !found.is_empty() {
                 return (found, Some(range));
             }
-            held += u64::from(self.rows[range]);
+            row_count += u64::from(self.rows[range]);
             found.push(range);
         }
         (found, None)
@@ -201,13 +193,13 @@ mod tests {
     }
 
     #[test]
-    fn rows_of_different_shapes_are_compared_by_name() {
+    fn rows_of_different_schemas_are_compared_by_name() {
         let (old, new) = (columns(&["a", "b"]), columns(&["b", "c", "a"]));
-        let of = |columns: &Columns, cells: &[Cell]| SECRET.digest(&key("k"), columns, cells);
-        let row = of(&old, &[text("1"), text("2")]);
-        assert_eq!(row, of(&new, &[text("2"), Cell::Null, text("1")]), "a column that is not there is NULL");
-        assert_ne!(row, of(&new, &[text("1"), Cell::Null, text("2")]), "values that changed places");
-        assert_ne!(row, of(&new, &[text("2"), text(""), text("1")]), "NULL is not the empty text");
+        let digest_of = |columns: &Columns, cells: &[Cell]| SECRET.digest(&key("k"), columns, cells);
+        let row = digest_of(&old, &[text("1"), text("2")]);
+        assert_eq!(row, digest_of(&new, &[text("2"), Cell::Null, text("1")]), "a column that is not there is NULL");
+        assert_ne!(row, digest_of(&new, &[text("1"), Cell::Null, text("2")]), "values that changed places");
+        assert_ne!(row, digest_of(&new, &[text("2"), text(""), text("1")]), "NULL is not the empty text");
         assert_ne!(row, SECRET.digest(&key("l"), &old, &[text("1"), text("2")]), "the key counts");
         assert_ne!(row, DigestKey(1, 3).digest(&key("k"), &old, &[text("1"), text("2")]), "so does the secret");
         let names = SECRET.by_column(&new, &[text("2"), Cell::Null, text("1")]);
@@ -215,11 +207,11 @@ mod tests {
     }
 
     #[test]
-    fn rows_without_a_key_are_their_own() {
+    fn distinct_keyless_rows_get_distinct_keys() {
         let rows =
             [vec![text("a"), Cell::Null], vec![text("a"), text("")], vec![Cell::Null, text("a")], vec![text("-")]];
         for (i, one) in rows.iter().enumerate() {
-            assert!(rows[..i].iter().all(|other| whole_row(one) != whole_row(other)));
+            assert!(rows[..i].iter().all(|other| full_row_key(one) != full_row_key(other)));
         }
     }
 
@@ -245,7 +237,7 @@ mod tests {
                     sums.count(Side::Replica, digest(&(row.0.clone(), row.1.clone() + "!")));
                 }
             }
-            let range = sums.range(digest(&row).part);
+            let range = sums.range(digest(&row).key_hash);
             prop_assert_eq!(sums.differing(0, 0), (vec![range], None));
         }
     }
@@ -254,7 +246,7 @@ mod tests {
     fn differing_ranges_come_in_slices_of_bounded_work() {
         let mut sums = Sums::new(16);
         for part in [0_u64, 1, 2, 3, 4] {
-            sums.count(Side::Source, Digest { part: part << 60, row: 7 });
+            sums.count(Side::Source, Digest { key_hash: part << 60, row: 7 });
         }
         assert_eq!(sums.differing(0, 2), (vec![0, 1], Some(2)));
         assert_eq!(sums.differing(2, 2), (vec![2, 3], Some(4)));

@@ -1,23 +1,23 @@
-//! Why a verification came to no verdict.
+//! The errors that prevent a verification from reaching a result.
 
 use crate::source::SourceError;
 use crate::tablet::TabletError;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum VerifyError {
-    /// The replica serves no readers yet, or its streams stand still.
+    /// The replica does not serve reads yet, or its streams are stalled.
     #[error("not ready: {0}")]
     NotReady(String),
     /// No server publishes the table.
     #[error("no server publishes table {0}")]
     UnknownTable(String),
-    /// The source is of a kind whose rows cannot be read.
+    /// This kind of source does not support reading rows for verification.
     #[error("verify compares with PostgreSQL servers, not with a CDC service")]
     NotReadable,
-    /// A server does not answer, or refuses.
+    /// A source server is unreachable or rejected a request.
     #[error("{0}")]
     Source(#[from] SourceError),
-    /// A replica tablet does not answer, or refuses.
+    /// A replica tablet is unreachable or rejected a request.
     #[error("a replica tablet: {0}")]
     Tablet(#[from] TabletError),
 }

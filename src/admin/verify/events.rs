@@ -1,4 +1,4 @@
-//! What a verification says while it runs.
+//! Progress reporting for a running verification.
 
 use super::digest::Side;
 use super::{Event, Progress, VerifyError};
@@ -6,22 +6,22 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-/// How often progress is said.
-const SAID_EVERY: Duration = Duration::from_millis(500);
+/// How often progress is reported.
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) type Events = mpsc::Sender<Result<Event, VerifyError>>;
 
-/// Progress as it is said.
+/// Counts rows, and sends progress events at a limited rate.
 pub(super) struct ProgressReporter<'a> {
     pub(super) progress: Progress,
     events: &'a Events,
-    said: Instant,
+    last_report: Instant,
 }
 
 impl<'a> ProgressReporter<'a> {
     pub(super) fn new(events: &'a Events, phase: &str, total: Option<u64>) -> Self {
         let progress = Progress { phase: phase.to_owned(), total, ..Progress::default() };
-        Self { progress, events, said: Instant::now() }
+        Self { progress, events, last_report: Instant::now() }
     }
 
     pub(super) fn rows(&mut self, side: Side, rows: u64) {
@@ -29,9 +29,9 @@ impl<'a> ProgressReporter<'a> {
             Side::Source => self.progress.source_rows += rows,
             Side::Replica => self.progress.replica_rows += rows,
         }
-        if self.said.elapsed() >= SAID_EVERY {
-            self.said = Instant::now();
-            // Whoever reads slowly misses some of it.
+        if self.last_report.elapsed() >= REPORT_INTERVAL {
+            self.last_report = Instant::now();
+            // A slow client misses some progress events.
             let _ = self.events.try_send(Ok(Event::Progress(self.progress.clone())));
         }
     }

@@ -1,22 +1,14 @@
-//! Source against replica, table by table, while the load goes on.
+//! Compares the source with the replica, table by table, while writes continue.
 //!
-//! # How
+//! # Method
 //!
-//! 1. **Checksums.** Every server reads its rows in one statement, and so at one moment; the replica is read at one read
-//!    point, the first that shows everything the servers showed. Both sides go into keyed sums of ranges ([`digest`]),
-//!    in any order, so memory does not grow with the table.
-//! 2. **Narrowing.** Where ranges differ, both sides are read again, and only the rows of those ranges are kept, a bounded
-//!    number at once: which keys differ?
-//! 3. **Settling.** Under load these are mostly rows that somebody wrote between the two moments. Each is judged by its
-//!    own history in a window around one more reading of its server ([`settle`], which has the argument why this never
-//!    calls a false alarm and never misses a difference that stays), and again until it is the same or differs twice.
+//! 1. **Checksums.** Each server's rows are read in one statement, and so from one snapshot. The replica is read at one read point, the first at which everything in those snapshots is visible. Both sides are added, in any order, to keyed checksums of ranges ([`digest`]), so memory use does not grow with the table.
+//! 2. **Narrowing.** If ranges differ, both sides are read again to find the keys that differ. Only the rows of those ranges are retained, a bounded number at a time.
+//! 3. **Settling.** Under load, most of these rows were simply written between the two snapshots. Each is evaluated against its own history in a window around one more read of its server, repeatedly, until it matches or has differed twice. [`settle`] explains why this never raises a false alarm and never misses a persistent difference.
 //!
-//! Because the third step stands alone, the first two need no common cut to be right, only to have little left to settle:
-//! a row that differs and stays so differs in each of them. That is why a table that takes longer to read than tablets
-//! keep old versions is no trouble: its next page is read at a newer read point.
+//! The third step is correct on its own, so the first two need a common cut only to leave little to settle, not for correctness: a row that persistently differs does so in each of them. That is why a table may take longer to read than tablets retain old versions: its next page is simply read at a newer read point.
 //!
-//! Rows of tables without a key have no history of their own. They are compared as a bag: how often each is there, within what
-//! came and went meanwhile (`keyless`).
+//! Rows of tables without a key have no history of their own. They are compared as a multiset, by how often each row occurs, allowing for the rows inserted and deleted in the meantime (`keyless`).
 
 pub mod digest;
 mod error;
@@ -36,26 +28,27 @@ pub use verifier::Verifier;
 use crate::record::HybridTime;
 use settle::DifferenceKind;
 
-/// What a running verification of one table says.
+/// An event from the running verification of one table.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Event {
-    /// How far it is.
+    /// A progress update.
     Progress(Progress),
     /// A row that differs.
     Difference(Difference),
-    Verdict(Verdict),
+    /// The result, which is always the last event.
+    Finished(TableResult),
 }
 
-/// How far the verification of a table is.
+/// The progress of a table's verification.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Progress {
-    /// What it does, in words.
+    /// A human-readable description of the current phase.
     pub phase: String,
     /// Rows read from the servers in this phase.
     pub source_rows: u64,
     /// Rows read from the replica in this phase.
     pub replica_rows: u64,
-    /// Rows of the servers in all, about, where known.
+    /// The estimated total number of rows on the servers, if known.
     pub total: Option<u64>,
 }
 
@@ -63,35 +56,35 @@ pub struct Progress {
 #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Difference {
     pub kind: DifferenceKind,
-    /// Its key, by column; all of its values where the table has no key.
+    /// The row's key as (column, value) pairs, or all its values if the table has no key.
     pub key: Vec<(String, String)>,
-    /// The source tablets that have it.
+    /// The source tablets that have the row.
     pub servers: Vec<String>,
-    /// The columns whose values differ, of a changed row.
+    /// For a changed row, the columns whose values differ.
     pub columns: Vec<String>,
 }
 
-/// How a table compares.
+/// The result of comparing one table.
 #[derive(Clone, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]
-pub struct Verdict {
-    /// Rows that the servers had.
+pub struct TableResult {
+    /// The number of rows on the source servers.
     pub source_rows: u64,
-    /// Rows that the replica had.
+    /// The number of rows on the replica.
     pub replica_rows: u64,
-    /// Rows that differ, as far as they were told.
+    /// The number of differing rows that were found.
     pub differing: u64,
-    /// There are more that were not told.
+    /// Whether there are more differences than were reported.
     pub more: bool,
-    /// Rows that could not be settled, each with why.
+    /// The rows that could not be settled, each with the reason.
     pub unsettled: Vec<String>,
     /// The hybrid time at which the replica was read.
     pub at: HybridTime,
 }
 
-impl Verdict {
+impl TableResult {
     /// Whether source and replica were found equal.
     #[must_use]
-    pub fn equal(&self) -> bool {
+    pub fn is_equal(&self) -> bool {
         self.differing == 0 && !self.more && self.unsettled.is_empty()
     }
 }

@@ -1,44 +1,44 @@
-//! What `untorn verify` prints: a table that people read, or one JSON object.
+//! The output of `untorn verify`: human-readable text, or one JSON object.
 
 use super::settle::DifferenceKind;
-use super::{Difference, Verdict};
+use super::{Difference, TableResult};
 use crate::record::HybridTime;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// How one table compares, with every difference that was told.
+/// The result for one table, with every reported difference.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TableReport {
     pub table: String,
     /// Whether source and replica are equal.
     pub equal: bool,
-    /// Rows that the servers had.
+    /// The number of rows on the source servers.
     pub source_rows: u64,
-    /// Rows that the replica had.
+    /// The number of rows on the replica.
     pub replica_rows: u64,
     /// The rows that differ.
     pub differences: Vec<Difference>,
-    /// There are more that were not told.
+    /// Whether there are more differences than were reported.
     pub more: bool,
-    /// Rows that could not be settled, each with why.
+    /// The rows that could not be settled, each with the reason.
     pub unsettled: Vec<String>,
-    /// The hybrid time at which the replica was read, a decimal string.
+    /// The hybrid time at which the replica was read, as a decimal string.
     pub at: String,
 }
 
 impl TableReport {
-    /// From what was said of a table.
+    /// Builds the report from a table's result and its reported differences.
     #[must_use]
-    pub fn new(table: String, verdict: Verdict, differences: Vec<Difference>) -> Self {
+    pub fn new(table: String, result: TableResult, differences: Vec<Difference>) -> Self {
         Self {
-            equal: verdict.equal(),
+            equal: result.is_equal(),
             table,
-            source_rows: verdict.source_rows,
-            replica_rows: verdict.replica_rows,
+            source_rows: result.source_rows,
+            replica_rows: result.replica_rows,
             differences,
-            more: verdict.more,
-            unsettled: verdict.unsettled,
-            at: HybridTime::to_u64(verdict.at).to_string(),
+            more: result.more,
+            unsettled: result.unsettled,
+            at: HybridTime::to_u64(result.at).to_string(),
         }
     }
 }
@@ -57,7 +57,7 @@ impl VerifyReport {
         Self { equal: tables.iter().all(|table| table.equal), tables }
     }
 
-    /// All of it in one line.
+    /// Returns a one-line summary.
     #[must_use]
     pub fn summary(&self) -> String {
         let (count, differ) = (self.tables.len(), self.tables.iter().filter(|table| !table.equal).count());
@@ -66,7 +66,7 @@ impl VerifyReport {
     }
 }
 
-/// The rows of one table that the text names, so that the other tables stay on the screen.
+/// How many rows of one table the text output lists, so that the other tables stay on the screen.
 const PRINTED_MAX: usize = 20;
 
 impl fmt::Display for TableReport {
@@ -117,14 +117,14 @@ mod tests {
             servers: vec!["shard-a".into()],
             columns: vec!["balance".into()],
         };
-        let reporter = vec![
+        let differences = vec![
             difference(DifferenceKind::Missing, "1"),
             difference(DifferenceKind::Changed, "2"),
             difference(DifferenceKind::Extra, "3"),
         ];
-        let verdict = Verdict { source_rows: 9, replica_rows: 9, differing: 3, ..Verdict::default() };
-        let equal = TableReport::new("public.b".into(), Verdict { differing: 0, ..verdict.clone() }, Vec::new());
-        let report = VerifyReport::new(vec![TableReport::new("public.a".into(), verdict, reporter), equal]);
+        let result = TableResult { source_rows: 9, replica_rows: 9, differing: 3, ..TableResult::default() };
+        let equal = TableReport::new("public.b".into(), TableResult { differing: 0, ..result.clone() }, Vec::new());
+        let report = VerifyReport::new(vec![TableReport::new("public.a".into(), result, differences), equal]);
         assert_eq!(
             report.tables.iter().map(ToString::to_string).collect::<String>(),
             "public.a: 3 rows differ (source 9 rows, replica 9)\n\
@@ -136,7 +136,7 @@ mod tests {
         assert_eq!(report.summary(), "1 of 2 tables differ");
         let many = vec![difference(DifferenceKind::Missing, "1"); 23];
         let many =
-            TableReport::new("public.a".into(), Verdict { differing: 23, ..Verdict::default() }, many).to_string();
+            TableReport::new("public.a".into(), TableResult { differing: 23, ..TableResult::default() }, many).to_string();
         assert!(many.lines().count() == 22 && many.ends_with("and 3 more, which --format json lists\n"), "{many}");
         let json = serde_json::to_value(&report).unwrap();
         assert_eq!(json["tables"][0]["differences"][0]["kind"], "missing");

@@ -1,14 +1,14 @@
-//! The verification of one table: checksums of ranges, then the keys that differ in them.
+//! The verification of one table: first the checksums of ranges, then the keys that differ within them.
 
 use super::digest::{Digest, DigestKey, Side, Sums};
 use super::error::VerifyError;
 use super::events::{Events, ProgressReporter};
 use super::table::{ComparedTable, RowSink};
 use super::window::ComparedServers;
-use super::{Event, Verdict, keyless};
+use super::{Event, TableResult, keyless};
 use crate::applier::Inspector;
 use crate::limits::{VERIFY_DIFFERENCES_MAX, VERIFY_RANGES_MAX, VERIFY_SLICE_ROWS};
-use crate::record::{Key, means_table};
+use crate::record::{Key, matches_table};
 use futures::stream::{self, BoxStream, StreamExt};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
@@ -17,8 +17,8 @@ use std::collections::{BTreeSet, HashMap};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-/// Events on their way to whoever asked.
-const EVENTS: usize = 64;
+/// How many events are buffered for the client.
+const EVENT_BUFFER: usize = 64;
 
 /// Compares a running applier's replica with its sources.
 #[derive(Clone)]
@@ -44,39 +44,36 @@ impl Verifier {
         Ok(servers)
     }
 
-    /// The tables that the servers publish, by name.
-    ///
-    /// # Errors
-    /// See [`VerifyError`].
+    /// Returns the names of the tables that the servers publish.
     pub async fn tables(&self) -> Result<Vec<String>, VerifyError> {
         let mut tables = BTreeSet::new();
         for source in &self.servers()?.sources {
-            tables.extend(source.published().await?.ok_or(VerifyError::NotReadable)?);
+            tables.extend(source.published_tables().await?.ok_or(VerifyError::NotReadable)?);
         }
         Ok(tables.into_iter().collect())
     }
 
-    /// Compares one table. The last event is the verdict; dropping the stream ends it.
+    /// Compares one table. The last event is the result. Dropping the stream cancels the verification.
     #[must_use]
     pub fn verify(&self, table: String) -> BoxStream<'static, Result<Event, VerifyError>> {
-        let (events, receiver) = mpsc::channel(EVENTS);
+        let (events, receiver) = mpsc::channel(EVENT_BUFFER);
         let this = self.clone();
         let work = async move {
-            let verdict = this.run(table, &events).await;
-            // Nobody listens any more: then nobody misses it.
-            let _ = events.send(verdict.map(Event::Verdict)).await;
+            let result = this.run(table, &events).await;
+            // Sending fails only if the client is gone, which is harmless.
+            let _ = events.send(result.map(Event::Finished)).await;
         };
         stream::select(stream::once(work).filter_map(async |()| None), ReceiverStream::new(receiver)).boxed()
     }
 
-    async fn run(&self, name: String, events: &Events) -> Result<Verdict, VerifyError> {
+    async fn run(&self, name: String, events: &Events) -> Result<TableResult, VerifyError> {
         let tables = self.tables().await?;
-        let name = match tables.iter().find(|known| means_table(&name, known)) {
+        let name = match tables.iter().find(|known| matches_table(&name, known)) {
             Some(known) => known.clone(),
             None => return Err(VerifyError::UnknownTable(name)),
         };
         let servers = self.servers()?;
-        if let Some(stream) = servers.copied_by(&name).await? {
+        if let Some(stream) = servers.copying_stream(&name).await? {
             return Err(VerifyError::NotReady(format!("{stream} is copying {name}; verify it when that is done")));
         }
         let mut random = StdRng::from_os_rng();
@@ -90,37 +87,37 @@ impl Verifier {
         });
         let at = table.read(&checksums).await?;
         let Checksums { sums, reporter } = checksums.into_inner();
-        let mut verdict = Verdict {
+        let mut result = TableResult {
             source_rows: reporter.progress.source_rows,
             replica_rows: reporter.progress.replica_rows,
             at: at.time,
-            ..Verdict::default()
+            ..TableResult::default()
         };
-        let (mut from, total) = (Some(0), Some(verdict.source_rows));
+        let (mut from, total) = (Some(0), Some(result.source_rows));
         while let Some(start) = from {
             let (ranges, next) = sums.differing(start, VERIFY_SLICE_ROWS);
             if ranges.is_empty() {
                 break;
             }
-            if verdict.more || verdict.differing >= VERIFY_DIFFERENCES_MAX as u64 {
-                verdict.more = true;
+            if result.more || result.differing >= VERIFY_DIFFERENCES_MAX as u64 {
+                result.more = true;
                 break;
             }
             let ranges: BTreeSet<usize> = ranges.into_iter().collect();
-            if table.keyless() {
-                keyless::narrow(&table, &sums, &ranges, events, total, &mut verdict).await?;
+            if table.is_keyless() {
+                keyless::narrow(&table, &sums, &ranges, events, total, &mut result).await?;
             } else {
                 let candidates =
                     narrow(&table, &sums, &ranges, ProgressReporter::new(events, "narrowing", total)).await?;
-                table.settle(candidates, events, &mut verdict).await?;
+                table.settle(candidates, events, &mut result).await?;
             }
             from = next;
         }
-        Ok(verdict)
+        Ok(result)
     }
 }
 
-/// The first reading: checksums of every range.
+/// The first pass, which computes the checksum of every range.
 struct Checksums<'a> {
     sums: Sums,
     reporter: ProgressReporter<'a>,
@@ -136,25 +133,25 @@ impl RowSink for Checksums<'_> {
     }
 }
 
-/// The second reading: rows of the ranges that differ, by key; equal ones cancel each other.
+/// The second pass, which collects the rows of the differing ranges by key. Equal rows cancel each other.
 pub(super) struct DifferingRows<'a> {
     pub(super) sums: &'a Sums,
     pub(super) ranges: &'a BTreeSet<usize>,
-    /// What the source has more of a key than the replica: digests, and rows.
+    /// For each key, source minus replica: the sum of the digests, and the row count.
     pub(super) rows: HashMap<Key, (u128, i64)>,
     pub(super) reporter: ProgressReporter<'a>,
 }
 
 impl RowSink for DifferingRows<'_> {
     fn row(&mut self, side: Side, key: Key, digest: Digest) {
-        if !self.ranges.contains(&self.sums.range(digest.part)) {
+        if !self.ranges.contains(&self.sums.range(digest.key_hash)) {
             return;
         }
         let entry = self.rows.entry(key);
-        let held = entry.or_default();
+        let delta = entry.or_default();
         match side {
-            Side::Source => *held = (held.0.wrapping_add(digest.row), held.1 + 1),
-            Side::Replica => *held = (held.0.wrapping_sub(digest.row), held.1 - 1),
+            Side::Source => *delta = (delta.0.wrapping_add(digest.row), delta.1 + 1),
+            Side::Replica => *delta = (delta.0.wrapping_sub(digest.row), delta.1 - 1),
         }
     }
 
@@ -163,7 +160,7 @@ impl RowSink for DifferingRows<'_> {
     }
 }
 
-/// The keys of these ranges whose rows differ.
+/// Returns the keys in these ranges whose rows differ.
 async fn narrow(
     table: &ComparedTable,
     sums: &Sums,

@@ -1,4 +1,4 @@
-//! Moments of the servers, and the replica's read points around them ([`super::settle`] says what for).
+//! Finds the replica's read points before and after a snapshot of the servers ([`super::settle`] explains why).
 
 use super::error::VerifyError;
 use crate::applier::leader::StreamState;
@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How often it is looked whether something has happened.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// How often a condition is polled while waiting for it.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A running applier and its servers.
 #[derive(Clone)]
@@ -23,28 +23,28 @@ pub(super) struct ComparedServers {
     pub(super) sources: Vec<Arc<dyn Source>>,
 }
 
-/// How far the replica is on its way behind some positions.
+/// The replica's progress in catching up to a set of positions.
 enum CatchUp {
-    /// This stream has not come so far.
+    /// This stream has not reached its position yet.
     Behind(SourceTabletId, String),
-    /// All have; what is not decided of it has a number at or below this one, if there is any.
-    Heard(Option<TransactionId>),
-    /// Nothing of it is undecided; the largest hybrid time decided.
+    /// All streams have reached their positions. Any transaction up to there that is still undecided has at most this ID.
+    Received(Option<TransactionId>),
+    /// Everything up to the positions is decided. Carries the greatest hybrid time decided.
     Decided(HybridTime),
 }
 
 impl ComparedServers {
-    /// The read point that shows a prefix of what was decided.
+    /// Returns the safe read point, at which a prefix of the decided transactions is visible.
     pub(super) fn safe(&self) -> Result<ReadPoint, VerifyError> {
         self.reader.safe().map_err(|error| VerifyError::NotReady(error.to_string()))
     }
 
-    /// The stream that copies a table, or joins anew with a part of it: its rows are not shown meanwhile.
-    pub(super) async fn copied_by(&self, table: &str) -> Result<Option<String>, VerifyError> {
+    /// Returns the stream, if any, that is copying this table or rejoining with a part of it. Its rows are not visible in the meantime.
+    pub(super) async fn copying_stream(&self, table: &str) -> Result<Option<String>, VerifyError> {
         let (table, position) = (table.to_owned(), self.safe()?.position);
         let copied = move |coordinator: &Coordinator, _| {
             let state = coordinator.state();
-            let running = |copy: &TableCopy| copy.table == table && !copy.is_over();
+            let running = |copy: &TableCopy| copy.table == table && !copy.is_complete();
             let mut live = state.streams.iter().filter(|stream| !stream.left);
             let copied = live.find(|stream| stream.copies.iter().any(running)).map(|stream| stream.stream);
             let stream = copied.or_else(|| state.unreadable(&table, position));
@@ -53,77 +53,74 @@ impl ComparedServers {
         self.inspector.query(copied).await.map_err(|error| VerifyError::NotReady(error.to_string()))
     }
 
-    /// Waits until everything that is open on the servers has ended there; whether it has, within the time that such
-    /// things take.
-    pub(super) async fn quiet(&self) -> Result<bool, VerifyError> {
-        let ended = self.sources.iter().map(|source| async move {
+    /// Waits until every transaction that is now open on the servers has finished. Returns `false` if that takes longer than `VERIFY_QUIET`.
+    pub(super) async fn wait_for_open_transactions(&self) -> Result<bool, VerifyError> {
+        let waits = self.sources.iter().map(|source| async move {
             let (_, next) = source.open_transactions().await?;
-            let begun = Instant::now();
+            let started_at = Instant::now();
             loop {
                 let (oldest, _) = source.open_transactions().await?;
                 if oldest >= next {
                     return Ok(true);
                 }
-                if begun.elapsed() > VERIFY_QUIET {
+                if started_at.elapsed() > VERIFY_QUIET {
                     return Ok::<_, VerifyError>(false);
                 }
-                sleep(LOOK_EVERY).await;
+                sleep(POLL_INTERVAL).await;
             }
         });
-        Ok(try_join_all(ended).await?.into_iter().all(|ended| ended))
+        Ok(try_join_all(waits).await?.into_iter().all(|ended| ended))
     }
 
-    /// Waits until the replica shows everything that the servers show now, and answers a read point that does.
-    pub(super) async fn caught_up(&self) -> Result<ReadPoint, VerifyError> {
+    /// Waits until everything that is now visible on the servers is visible on the replica, and returns a read point that includes it.
+    pub(super) async fn wait_for_catch_up(&self) -> Result<ReadPoint, VerifyError> {
         let positions = self.sources.iter().map(|source| async move {
-            // Behind a commit of our own the flush position covers what others committed without waiting for the disk.
+            // After a commit of our own, the flush position also covers other sessions' asynchronous commits.
             source.nudge().await?;
             Ok::<_, VerifyError>((source.name().to_owned(), source.flushed().await?.unwrap_or(OpId::ZERO)))
         });
         let positions = Arc::new(try_join_all(positions).await?);
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let mut upto = None;
         let time = loop {
-            let asked = Arc::clone(&positions);
-            match self.inspector.query(move |coordinator, _| passed(coordinator, &asked, upto)).await {
+            let targets = Arc::clone(&positions);
+            match self.inspector.query(move |coordinator, _| catch_up_progress(coordinator, &targets, upto)).await {
                 Err(error) => return Err(VerifyError::NotReady(error.to_string())),
                 Ok(CatchUp::Decided(time)) => break time,
-                Ok(CatchUp::Heard(last)) => upto = last,
+                Ok(CatchUp::Received(last)) => upto = last,
                 Ok(CatchUp::Behind(stream, name)) => {
                     if let StreamState::Stopped { cause } = self.inspector.stream_state(stream, &name) {
                         return Err(VerifyError::NotReady(format!("{name} has stopped: {cause}")));
                     }
                 }
             }
-            self.patience(begun, "streams have not passed what their servers have committed")?;
-            sleep(LOOK_EVERY).await;
+            self.check_timeout(started_at, "streams have not passed what their servers have committed")?;
+            sleep(POLL_INTERVAL).await;
         };
         loop {
             let safe = self.safe()?;
             if safe.time >= time {
                 return Ok(safe);
             }
-            self.patience(begun, "the newest decision is not durable")?;
-            sleep(LOOK_EVERY).await;
+            self.check_timeout(started_at, "the newest decision is not durable")?;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn patience(&self, begun: Instant, what: &str) -> Result<(), VerifyError> {
-        if begun.elapsed() < VERIFY_WAIT {
+    fn check_timeout(&self, started_at: Instant, what: &str) -> Result<(), VerifyError> {
+        if started_at.elapsed() < VERIFY_WAIT {
             return Ok(());
         }
         Err(VerifyError::NotReady(format!("after {} s {what}; see untorn status", VERIFY_WAIT.as_secs())))
     }
 }
 
-/// Whether every stream has passed its position and everything committed by then is decided. A transaction whose commit
-/// a stream has carried is known as committed, so whatever may be missing is among the undecided with a Commit record
-/// when the last stream has passed; `upto` is the largest number of these.
-fn passed(coordinator: &Coordinator, positions: &[(String, OpId)], upto: Option<TransactionId>) -> CatchUp {
+/// Checks whether every stream has passed its position and everything committed by then is decided. A transaction is known to be committed once any stream has carried its commit. So when the last stream has passed, whatever may be missing is among the undecided transactions with a Commit record; `upto` is the greatest ID among those.
+fn catch_up_progress(coordinator: &Coordinator, positions: &[(String, OpId)], upto: Option<TransactionId>) -> CatchUp {
     let state = coordinator.state();
-    let short = |(name, at): &&(String, OpId)| coordinator.head(name).is_none_or(|head| head < *at);
+    let is_behind = |(name, at): &&(String, OpId)| coordinator.head(name).is_none_or(|head| head < *at);
     if upto.is_none()
-        && let Some((name, _)) = positions.iter().find(short)
+        && let Some((name, _)) = positions.iter().find(is_behind)
     {
         let stream = state.stream_named(name).map_or_else(SourceTabletId::default, |record| record.stream);
         return CatchUp::Behind(stream, name.clone());
@@ -131,6 +128,6 @@ fn passed(coordinator: &Coordinator, positions: &[(String, OpId)], upto: Option<
     let undecided = state.undecided.iter().map(|(_, id)| *id);
     match undecided.filter(|id| upto.is_none_or(|upto| *id <= upto)).max() {
         None => CatchUp::Decided(state.last_time),
-        last => CatchUp::Heard(upto.or(last)),
+        last => CatchUp::Received(upto.or(last)),
     }
 }

@@ -1,13 +1,13 @@
-//! Events of a verification as messages, and back.
+//! Conversions between verification events and their protobuf messages.
 
 use super::settle::DifferenceKind;
-use super::{Difference, Event, Progress, Verdict};
-use crate::admin::wire::{BadMessage, words};
+use super::{Difference, Event, Progress, TableResult};
+use crate::admin::wire::{BadMessage, enum_conversions};
 use crate::proto::admin as proto;
 use crate::proto::admin::verify_response::Event as Message;
 use crate::record::HybridTime;
 
-words!(DifferenceKind, DifferenceKind, "kind of difference": Missing, Extra, Changed, Twice);
+enum_conversions!(DifferenceKind, DifferenceKind, "kind of difference": Missing, Extra, Changed, Twice);
 
 impl From<Event> for proto::VerifyResponse {
     fn from(event: Event) -> Self {
@@ -21,7 +21,7 @@ impl From<Event> for proto::VerifyResponse {
                 servers,
                 columns,
             }),
-            Event::Verdict(Verdict { source_rows, replica_rows, differing, more, unsettled, at }) => {
+            Event::Finished(TableResult { source_rows, replica_rows, differing, more, unsettled, at }) => {
                 let at = at.to_u64();
                 Message::Verdict(proto::Verdict { source_rows, replica_rows, differing, more, unsettled, at })
             }
@@ -46,7 +46,7 @@ impl TryFrom<proto::VerifyResponse> for Event {
             }),
             Message::Verdict(proto::Verdict { source_rows, replica_rows, differing, more, unsettled, at }) => {
                 let at = HybridTime::from_u64(at);
-                Self::Verdict(Verdict { source_rows, replica_rows, differing, more, unsettled, at })
+                Self::Finished(TableResult { source_rows, replica_rows, differing, more, unsettled, at })
             }
         })
     }
@@ -57,12 +57,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_come_back_as_they_were() {
+    fn events_round_trip() {
         let progress = Progress { phase: "narrowing".into(), source_rows: 1, replica_rows: 2, total: Some(3) };
         let key = vec![("id".into(), "4".into())];
         let difference =
             Difference { kind: DifferenceKind::Extra, key, servers: vec!["a".into()], columns: vec!["c".into()] };
-        let verdict = Verdict {
+        let result = TableResult {
             source_rows: 5,
             replica_rows: 6,
             differing: 7,
@@ -70,7 +70,7 @@ mod tests {
             unsettled: vec!["8".into()],
             at: HybridTime::from_u64(9),
         };
-        for event in [Event::Progress(progress), Event::Difference(difference), Event::Verdict(verdict)] {
+        for event in [Event::Progress(progress), Event::Difference(difference), Event::Finished(result)] {
             assert_eq!(Event::try_from(proto::VerifyResponse::from(event.clone())).unwrap(), event);
         }
         assert!(Event::try_from(proto::VerifyResponse::default()).is_err());

@@ -1,6 +1,6 @@
 //! The transaction leader as pullers see it: in this process, or over gRPC.
 
-use crate::coordinator::{CommitOrder, Noted, Notice, PublishedTable, Report, Spoken, TabletMap, Terms};
+use crate::coordinator::{CommitOrder, NoticeResult, Notice, PublishedTable, Report, RelationInfo, TabletMap, StreamTerms};
 use crate::problem::Problem;
 use crate::proto::transaction::TransactionRecord;
 use crate::record::{
@@ -13,38 +13,36 @@ use async_trait::async_trait;
 /// What a puller learns when it opens its stream.
 #[derive(Clone, PartialEq, Debug)]
 pub struct StreamOpened {
-    /// The log's number of the stream.
+    /// The stream's ID in the transaction log.
     pub stream: SourceTabletId,
-    /// The puller epoch, above every one given out for this stream before.
+    /// The puller epoch, higher than every earlier one of this stream.
     pub puller: Epoch,
     /// The owner's epoch, which every call to a tablet carries.
     pub owner: Epoch,
-    /// The log's id, which tablets are bound to.
+    /// The transaction log's ID, to which tablets are bound.
     pub log_id: String,
     /// The key → tablet map.
     pub map: TabletMap,
-    /// Every stream by name: Commit records name the involved ones.
+    /// Every stream by name, since Commit records name the involved streams.
     pub streams: Vec<(String, SourceTabletId)>,
-    /// How the log decides; [`CommitOrder::Atomic`] needs the tablets' conflicts.
+    /// The order in which transactions are decided. [`CommitOrder::Atomic`] needs the tablets to report conflicts.
     pub commit_order: CommitOrder,
-    /// Whether the stream's slot stands already.
-    pub slot_stands: bool,
+    /// Whether the stream's slot already exists.
+    pub slot_exists: bool,
     pub resume: Resume,
-    /// What the log says was stored at each tablet: a tablet that holds less has lost acknowledged writes (rule "map in the log").
+    /// The position stored at each tablet according to the transaction log. A tablet with a lower watermark has lost acknowledged writes (rule "map in the log").
     pub stored: Vec<(ReplicaTabletId, OpId)>,
 }
 
-/// Who takes a stream, and what it finds there.
+/// A puller's request to take ownership of a stream.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OpenStreamRequest {
-    /// Which process, for people.
+    /// The human-readable name of the puller's process.
     pub puller: String,
-    /// The epoch under which it had the stream before: where another took it since and lives, this one is fenced, so that
-    /// two who pull one stream do not take it from each other for ever.
-    pub held: Option<Epoch>,
-    /// The slot that is there before this process has asked for one, or why that cannot be known now. One that the log
-    /// never asked for may be another untorn's: it is neither read nor dropped.
-    pub found: Result<Option<String>, Problem>,
+    /// The epoch under which this puller owned the stream before. If another puller has taken the stream since and is alive, this one is fenced, so that two pullers do not take a stream from each other forever.
+    pub previous_epoch: Option<Epoch>,
+    /// The slot that existed before this process requested one, or why that cannot be determined now. A slot that the transaction log never requested may belong to another untorn, so it is neither read nor dropped.
+    pub existing_slot: Result<Option<String>, Problem>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -53,14 +51,14 @@ pub struct PullerId {
     pub epoch: Epoch,
 }
 
-/// A slot that stands.
+/// A slot that has been created.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CreatedSlot {
-    /// It carries what commits above this position.
+    /// The slot carries the transactions that commit after this position.
     pub start: OpId,
     /// See [`crate::source::NewSlot::identity`].
     pub identity: String,
-    /// What its snapshot holds.
+    /// The tables in the slot's snapshot.
     pub tables: Vec<PublishedTable>,
 }
 
@@ -69,84 +67,81 @@ pub struct CreatedSlot {
 pub struct CopyFinished {
     /// `schema.table`.
     pub table: String,
-    /// Where its rows stand.
+    /// The time at which the copied rows are stored.
     pub base: HybridTime,
-    /// Transactions whose commit lies at or below this position are in it.
+    /// The copy contains the transactions that committed at or before this position.
     pub snapshot: OpId,
-    /// How many there are.
+    /// The number of rows.
     pub rows: u64,
 }
 
-/// Changes of a table that its source cannot tell.
+/// Changes to a table that its source cannot send, and that the stream omits.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LeftOut {
     /// `schema.table`.
     pub table: String,
-    /// The end of their transaction; `None` where it is only prepared.
+    /// The end of their transaction; `None` if it is only prepared.
     pub end: Option<OpId>,
-    /// Why they cannot be told.
+    /// Why the changes cannot be sent.
     pub cause: Problem,
-    /// A copy is asked for, unless there is one that has them.
-    pub asks: bool,
+    /// Whether to request a copy, unless an existing one contains the changes.
+    pub requests_copy: bool,
 }
 
-/// A report is durable in the log.
+/// The response to a report, sent once the report is durable in the transaction log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Reported {
     pub checkpoint: OpId,
-    /// What may be acknowledged to the source.
+    /// The position that may be acknowledged to the source.
     pub acknowledge: OpId,
 }
 
-/// Why a call on the leader did not do what was asked.
+/// Why a call to the leader failed.
 #[derive(Debug, Clone, thiserror::Error, PartialEq, Eq)]
 pub enum LeaderError {
-    /// Determinate: the report does not follow the checkpoint that is held. Open the stream again.
+    /// The report does not follow the stored checkpoint, and had no effect. The puller must reopen the stream.
     #[error("the log holds {held}, the report follows {follows}")]
     OutOfOrder {
         held: OpId,
-        /// What the report follows.
+        /// The position that the report follows.
         follows: OpId,
     },
-    /// Determinate: another puller has this stream, or another owner the log.
+    /// Another puller owns this stream, or another leader owns the transaction log. The call had no effect.
     #[error("fenced: {0}")]
     Fenced(String),
-    /// The report says what cannot be true: the stream stops by name until somebody mends it.
+    /// The report is inconsistent. The stream stops with an explicit error until an operator fixes the cause.
     #[error("{0}")]
     Stop(Problem),
-    /// The stream stands still until something outside of it is mended: a replica tablet refuses what it carried, or its
-    /// slot is another's. Ask again soon.
+    /// The stream is blocked until an external cause is fixed: a replica tablet refuses its changes, or its slot belongs to another untorn. The puller should retry soon.
     #[error("{0}")]
     Refused(Problem),
-    /// The leader cannot be reached, or does not know yet; open the stream again.
+    /// The leader is unreachable or not ready to respond. The puller must reopen the stream.
     #[error("the transaction leader is unavailable: {0}")]
     Unavailable(String),
 }
 
-/// The owner of the transaction records.
+/// The transaction leader, which owns the transaction log and decides transactions.
 #[async_trait]
 pub trait TransactionLeader: Send + Sync {
-    /// A puller takes a stream. The answer comes once its epoch is durable in the log.
+    /// Gives a puller ownership of a stream. Returns once the puller's epoch is durable in the transaction log.
     async fn open_stream(&self, name: &str, request: OpenStreamRequest) -> Result<StreamOpened, LeaderError>;
 
-    /// Reports facts; answers once they are durable in the log with their checkpoint. Reports of one stream are handed
-    /// in in order, and several may be on their way: a report is handed in when its future is first polled.
+    /// Reports facts, and returns once they and their checkpoint are durable in the transaction log. The reports of one stream must be submitted in order, and several may be in flight. A report is submitted when its future is first polled.
     async fn report(&self, report: Report) -> Result<Reported, LeaderError>;
 
-    /// The catalog: see [`crate::source::Catalog`].
+    /// Resolves a table's schema; see [`crate::source::Catalog`].
     async fn table(
         &self,
         stream: SourceTabletId,
         name: &str,
         columns: Vec<Column>,
-        spoken: Option<Spoken>,
+        relation_info: Option<RelationInfo>,
     ) -> Result<TableSchema, LeaderError>;
 
-    /// The stream's slot stands, and these tables are being copied from its snapshot: answers the base of their rows.
+    /// Records that the stream's slot exists and that these tables are being copied from its snapshot. Returns the base time of their rows.
     async fn slot(&self, puller: PullerId, slot: CreatedSlot) -> Result<HybridTime, LeaderError>;
 
-    /// What the stream's publication has, read before its server had flushed this position. Answers the tables that may be
-    /// copied now.
+    /// Reports the tables in the stream's publication, which was read before its server had flushed this position. Returns the tables that may be copied now.
     async fn published(
         &self,
         puller: PullerId,
@@ -154,31 +149,30 @@ pub trait TransactionLeader: Send + Sync {
         tables: Vec<PublishedTable>,
     ) -> Result<Vec<String>, LeaderError>;
 
-    /// Copies of these tables begin, from a snapshot that is taken once this has answered the base of their rows.
+    /// Starts copies of these tables, and returns the base time of their rows. The snapshot must be taken after this returns.
     async fn copy_begun(&self, puller: PullerId, tables: Vec<String>) -> Result<HybridTime, LeaderError>;
 
-    /// Every row of a table's copy is durable at the replica tablets.
+    /// Reports that every row of a table's copy is durable at the replica tablets.
     async fn copied(&self, puller: PullerId, copied: CopyFinished) -> Result<(), LeaderError>;
 
-    /// Whether changes may be left out, because a copy that was asked for has them; see [`crate::source::Catalog::leave_out`].
+    /// Succeeds if the changes may be omitted because a requested copy contains them; see [`crate::source::Catalog::leave_out`].
     async fn leave_out(&self, _puller: PullerId, left_out: LeftOut) -> Result<(), LeaderError> {
         Err(LeaderError::Stop(left_out.cause))
     }
 
-    /// A replica tablet lacks a row that the stream changes: its table is copied again, once the answer is here.
+    /// Reports that a replica tablet lacks a row that the stream changes. Once this returns, the table will be copied again.
     async fn lacks_row(&self, _stream: SourceTabletId, table: TableId) -> Result<(), LeaderError> {
         Err(LeaderError::Stop(
             format!("a row of table {table} is missing, and this transaction leader has no copies made").into(),
         ))
     }
 
-    /// What a CDC service said beside its records; answers once the log has it.
-    async fn notify(&self, _puller: PullerId, _notice: Notice) -> Result<Noted, LeaderError> {
+    /// Forwards a CDC service's notice, and returns once it is in the transaction log.
+    async fn notify(&self, _puller: PullerId, _notice: Notice) -> Result<NoticeResult, LeaderError> {
         Err(LeaderError::Stop("this transaction leader takes only records of a CDC service".into()))
     }
 
-    /// The stream runs, or why it does not: what `status` and `explain` show. The answer is what the leader wants of it;
-    /// [`LeaderError::Refused`] where the stream must stand still.
+    /// Reports the stream's state, which `status` and `explain` display. Returns the leader's directives for the puller, or [`LeaderError::Refused`] if the stream is blocked.
     async fn stream_state(
         &self,
         stream: SourceTabletId,
@@ -186,41 +180,41 @@ pub trait TransactionLeader: Send + Sync {
         state: StreamState,
     ) -> Result<Directives, LeaderError>;
 
-    /// The transaction record; `None` when the log never heard of it or has forgotten it.
+    /// Returns the transaction record, or `None` if the transaction is unknown or was garbage-collected.
     async fn transaction_record(&self, transaction: TransactionId) -> Result<Option<TransactionRecord>, LeaderError>;
 }
 
-/// What the leader wants of a stream's puller.
+/// The leader's instructions to a stream's puller.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Directives {
-    /// Pull no more for now: the stream runs too far ahead of this replica tablet or stream (rule "bounded").
+    /// Pause pulling, because the stream is too far ahead of this replica tablet or stream (rule "bounded").
     pub pause_for: Option<String>,
-    /// Ask the source whether it knows these transactions as running, and report what it does not know (rule "aborts are facts").
+    /// Ask the source whether these transactions are still running, and report those that are not (rule "aborts are facts").
     pub check_running: Vec<SourceTransactionId>,
-    pub terms: Terms,
+    pub terms: StreamTerms,
 }
 
 /// What a stream's puller is doing.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum StreamState {
-    /// Set by the leader before a puller comes; waited for by readiness.
+    /// Set by the leader until a puller opens the stream. The daemon is not ready in this state.
     #[default]
     NotPolled,
-    /// Set by the copier while tables are copied and records come.
+    /// Set by the copier while tables are being copied and records are arriving.
     Copying {
         rows: u64,
-        /// Rows in all, where known.
+        /// The total number of rows, if known.
         total: Option<u64>,
     },
-    /// Set by the puller while records come.
+    /// Set by the puller while records are arriving.
     Running,
-    /// Set by the puller while it tries to connect again.
+    /// Set by the puller while it tries to reconnect.
     Waiting { cause: Problem },
-    /// Set by the puller while a replica tablet does not take its writes, or while it runs too far ahead.
+    /// Set by the puller while a replica tablet does not accept its writes, or while the stream is too far ahead.
     BackPressure {
         /// The name of the replica tablet, or of the stream that is behind.
         tablet: String,
     },
-    /// Set by the puller when somebody must mend it; it stays so until then.
+    /// Set by the puller until an operator fixes the cause.
     Stopped { cause: Problem },
 }

@@ -1,4 +1,4 @@
-//! What the transaction leader of this process is told and asked.
+//! The commands and queries that this process's transaction leader accepts.
 
 use super::contract::{
     CopyFinished, CreatedSlot, Directives, LeaderError, LeftOut, OpenStreamRequest, PullerId, Reported, StreamOpened,
@@ -7,7 +7,7 @@ use super::contract::{
 use crate::applier::local::LocalCommand;
 use crate::coordinator::Promise;
 use crate::coordinator::{
-    Applied, Coordinator, Fence, GivenUp, Noted, Notice, PublishedTable, ReleaseId, Report, Spoken,
+    Applied, Coordinator, Fence, SkipResult, NoticeResult, Notice, PublishedTable, JointCommitId, Report, RelationInfo,
 };
 use crate::problem::Problem;
 use crate::record::{
@@ -16,20 +16,20 @@ use crate::record::{
 };
 use tokio::sync::{mpsc, oneshot};
 
-/// Changes the machine, and promises a function that sends the reply.
+/// Modifies the coordinator, and returns a promise of the function that sends the reply.
 type Update = Box<dyn FnOnce(&mut Coordinator, HybridTime) -> Promise<Box<dyn FnOnce() + Send>> + Send>;
 
-/// Where an answer goes.
+/// The channel for a command's reply.
 pub(crate) type Reply<T> = oneshot::Sender<Result<T, LeaderError>>;
 
-/// A question to the machine.
+/// A read-only query on the coordinator.
 pub(crate) type Query = Box<dyn FnOnce(&Coordinator, HybridTime) + Send>;
 
-/// The way to the transaction leader of this process. It is a [`crate::applier::leader::TransactionLeader`].
+/// A handle to this process's transaction leader. It implements [`crate::applier::leader::TransactionLeader`].
 #[derive(Clone)]
 pub struct LeaderHandle(pub(crate) mpsc::Sender<LeaderCommand>);
 
-/// What the leader is told or asked.
+/// An input of the leader's task.
 pub(crate) enum LeaderCommand {
     OpenStream {
         name: String,
@@ -43,7 +43,7 @@ pub(crate) enum LeaderCommand {
     Table {
         name: String,
         columns: Vec<Column>,
-        spoken: Option<(SourceTabletId, Spoken)>,
+        relation_info: Option<(SourceTabletId, RelationInfo)>,
         reply: Reply<TableSchema>,
     },
     Slot {
@@ -57,7 +57,7 @@ pub(crate) enum LeaderCommand {
         tables: Vec<PublishedTable>,
         reply: Reply<Vec<String>>,
     },
-    CopyBegun {
+    CopyStarted {
         puller: PullerId,
         tables: Vec<String>,
         reply: Reply<HybridTime>,
@@ -72,7 +72,7 @@ pub(crate) enum LeaderCommand {
         left_out: LeftOut,
         reply: Reply<()>,
     },
-    /// A replica tablet lacks a row that the stream changes. Answered with where the log says that the table is copied again.
+    /// A replica tablet lacks a row that the stream changes. The reply is the log position at which the table's new copy is requested.
     LacksRow {
         stream: SourceTabletId,
         table: TableId,
@@ -81,15 +81,15 @@ pub(crate) enum LeaderCommand {
     Notify {
         puller: PullerId,
         notice: Notice,
-        reply: Reply<Noted>,
+        reply: Reply<NoticeResult>,
     },
-    GiveUp {
+    Skip {
         transaction: String,
-        reply: Reply<Option<GivenUp>>,
+        reply: Reply<Option<SkipResult>>,
     },
-    /// Changes the machine. The answer is sent once that is durable.
+    /// Modifies the coordinator. The reply is sent once the change is durable.
     Update(Update),
-    /// Answered with the tables asked for, by stream and name, or why there are none.
+    /// The reply lists the requested tables by stream and name, or says why there are none.
     Recopy {
         stream: Option<String>,
         table: Option<String>,
@@ -108,7 +108,7 @@ pub(crate) enum LeaderCommand {
         position: OpId,
     },
     Round {
-        begun_after: LogPosition,
+        started_after: LogPosition,
         positions: Option<Vec<(SourceTabletId, OpId)>>,
     },
     Applied {
@@ -121,26 +121,26 @@ pub(crate) enum LeaderCommand {
         transaction: Option<TransactionId>,
         cause: Problem,
     },
-    /// Every server of a replica tablet has prepared a release.
+    /// Every server of a replica tablet has prepared a joint commit.
     Prepared {
         tablet: ReplicaTabletId,
-        release: ReleaseId,
+        joint_commit: JointCommitId,
         through: LogPosition,
         reply: Reply<()>,
     },
-    LastRelease {
+    LastJointCommit {
         tablet: ReplicaTabletId,
-        reply: Reply<Option<ReleaseId>>,
+        reply: Reply<Option<JointCommitId>>,
     },
     Local(LocalCommand),
     Query(Query),
-    /// A cut for backups begins, or is over.
-    KeepForgotten(bool),
-    /// Answered once everything said before is durable and its outputs are handed over.
-    Settle {
+    /// Starts or stops retaining finished transactions for a backup cut.
+    RetainFinished(bool),
+    /// Replies once all earlier commands are durable and their outputs are dispatched.
+    Flush {
         reply: oneshot::Sender<()>,
     },
-    /// Append what there is to say, then end.
+    /// Appends any pending entry, then exits.
     Stop,
 }
 
@@ -149,17 +149,17 @@ impl LeaderHandle {
         Self(sender)
     }
 
-    /// Hands an input over. One that comes after the leader's end is lost, as everything then is.
+    /// Sends a command. If the leader has exited, the command is dropped.
     pub(crate) async fn send(&self, input: LeaderCommand) {
         self.0.send(input).await.ok();
     }
 
-    /// Tells how far a replica tablet is.
+    /// Reports a replica tablet's progress.
     pub(crate) async fn applied(&self, tablet: ReplicaTabletId, applied: Applied) {
         self.send(LeaderCommand::Applied { tablet, applied }).await;
     }
 
-    /// Tells that a replica tablet refuses the decisions of an entry, or one of them where it is known which.
+    /// Reports that a replica tablet refuses the decisions of an entry, or one specific transaction if that is known.
     pub(crate) async fn refused(
         &self,
         tablet: ReplicaTabletId,
@@ -170,12 +170,12 @@ impl LeaderHandle {
         self.send(LeaderCommand::Refused { tablet, position, transaction, cause }).await;
     }
 
-    /// Changes the machine between two commands, and returns the answer once the change is durable.
+    /// Modifies the coordinator between two commands, and returns the result once the change is durable.
     pub(crate) async fn update<T: Send + 'static>(
         &self,
         update: impl FnOnce(&mut Coordinator, HybridTime) -> Promise<T> + Send + 'static,
     ) -> Result<T, LeaderError> {
-        self.ask(|reply| {
+        self.request(|reply| {
             LeaderCommand::Update(Box::new(move |coordinator, now| {
                 let Promise { after, value } = update(coordinator, now);
                 Promise { after, value: Box::new(move || drop(reply.send(Ok(value)))) }
@@ -184,37 +184,37 @@ impl LeaderHandle {
         .await
     }
 
-    /// Asks the machine, between two commands.
+    /// Runs a query on the coordinator between two commands.
     ///
     /// # Errors
-    /// The leader has ended.
+    /// The leader has exited.
     pub async fn query<T: Send + 'static>(
         &self,
         query: impl FnOnce(&Coordinator, HybridTime) -> T + Send + 'static,
     ) -> Result<T, LeaderError> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.send(LeaderCommand::Query(Box::new(move |coordinator, now| {
             reply.send(query(coordinator, now)).ok();
         })))
         .await;
-        answer.await.map_err(|_| ended())
+        response.await.map_err(|_| leader_exited())
     }
 
-    /// Waits until everything that was said before is durable, and its outputs have been handed over.
-    pub(crate) async fn settle(&self) {
-        let (reply, answer) = oneshot::channel();
-        self.send(LeaderCommand::Settle { reply }).await;
-        answer.await.ok();
+    /// Waits until all earlier commands are durable and their outputs are dispatched.
+    pub(crate) async fn flush(&self) {
+        let (reply, response) = oneshot::channel();
+        self.send(LeaderCommand::Flush { reply }).await;
+        response.await.ok();
     }
 
-    /// Hands an input over and waits for its answer.
-    pub(crate) async fn ask<T>(&self, input: impl FnOnce(Reply<T>) -> LeaderCommand) -> Result<T, LeaderError> {
-        let (reply, answer) = oneshot::channel();
+    /// Sends a command and waits for its reply.
+    pub(crate) async fn request<T>(&self, input: impl FnOnce(Reply<T>) -> LeaderCommand) -> Result<T, LeaderError> {
+        let (reply, response) = oneshot::channel();
         self.send(input(reply)).await;
-        answer.await.unwrap_or_else(|_| Err(ended()))
+        response.await.unwrap_or_else(|_| Err(leader_exited()))
     }
 }
 
-fn ended() -> LeaderError {
+fn leader_exited() -> LeaderError {
     LeaderError::Unavailable("it has ended".into())
 }

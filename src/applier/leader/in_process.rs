@@ -1,4 +1,4 @@
-//! The transaction leader in this process: the contract over its inputs.
+//! Implements the transaction leader's trait for this process's leader by sending it commands.
 
 use super::contract::{
     CopyFinished, CreatedSlot, Directives, LeaderError, LeftOut, OpenStreamRequest, PullerId, Reported, StreamOpened,
@@ -6,7 +6,7 @@ use super::contract::{
 };
 use super::handle::{LeaderCommand, LeaderHandle};
 use crate::coordinator::{
-    Coordinator, Noted, Notice, Outcome, PublishedTable, Refused, Report, Spoken, TransactionStatus,
+    Coordinator, NoticeResult, Notice, Outcome, PublishedTable, Refused, Report, RelationInfo, TransactionStatus,
 };
 use crate::proto::transaction::{self as pb, TransactionRecord};
 use crate::record::{Column, Epoch, HybridTime, OpId, SourceTabletId, TableId, TableSchema, TransactionId};
@@ -17,11 +17,11 @@ use std::collections::BTreeSet;
 impl TransactionLeader for LeaderHandle {
     async fn open_stream(&self, name: &str, request: OpenStreamRequest) -> Result<StreamOpened, LeaderError> {
         let name = name.to_owned();
-        self.ask(|reply| LeaderCommand::OpenStream { name, request, reply }).await
+        self.request(|reply| LeaderCommand::OpenStream { name, request, reply }).await
     }
 
     async fn report(&self, report: Report) -> Result<Reported, LeaderError> {
-        self.ask(|reply| LeaderCommand::Report { report, reply }).await
+        self.request(|reply| LeaderCommand::Report { report, reply }).await
     }
 
     async fn table(
@@ -29,14 +29,14 @@ impl TransactionLeader for LeaderHandle {
         stream: SourceTabletId,
         name: &str,
         columns: Vec<Column>,
-        spoken: Option<Spoken>,
+        relation_info: Option<RelationInfo>,
     ) -> Result<TableSchema, LeaderError> {
-        let (name, spoken) = (name.to_owned(), spoken.map(|spoken| (stream, spoken)));
-        self.ask(|reply| LeaderCommand::Table { name, columns, spoken, reply }).await
+        let (name, relation_info) = (name.to_owned(), relation_info.map(|spoken| (stream, spoken)));
+        self.request(|reply| LeaderCommand::Table { name, columns, relation_info, reply }).await
     }
 
     async fn slot(&self, puller: PullerId, slot: CreatedSlot) -> Result<HybridTime, LeaderError> {
-        self.ask(|reply| LeaderCommand::Slot { puller, slot, reply }).await
+        self.request(|reply| LeaderCommand::Slot { puller, slot, reply }).await
     }
 
     async fn published(
@@ -45,27 +45,27 @@ impl TransactionLeader for LeaderHandle {
         flushed: OpId,
         tables: Vec<PublishedTable>,
     ) -> Result<Vec<String>, LeaderError> {
-        self.ask(|reply| LeaderCommand::Published { puller, flushed, tables, reply }).await
+        self.request(|reply| LeaderCommand::Published { puller, flushed, tables, reply }).await
     }
 
     async fn copy_begun(&self, puller: PullerId, tables: Vec<String>) -> Result<HybridTime, LeaderError> {
-        self.ask(|reply| LeaderCommand::CopyBegun { puller, tables, reply }).await
+        self.request(|reply| LeaderCommand::CopyStarted { puller, tables, reply }).await
     }
 
     async fn copied(&self, puller: PullerId, copied: CopyFinished) -> Result<(), LeaderError> {
-        self.ask(|reply| LeaderCommand::Copied { puller, copied, reply }).await
+        self.request(|reply| LeaderCommand::Copied { puller, copied, reply }).await
     }
 
     async fn leave_out(&self, puller: PullerId, left_out: LeftOut) -> Result<(), LeaderError> {
-        self.ask(|reply| LeaderCommand::LeaveOut { puller, left_out, reply }).await
+        self.request(|reply| LeaderCommand::LeaveOut { puller, left_out, reply }).await
     }
 
     async fn lacks_row(&self, stream: SourceTabletId, table: TableId) -> Result<(), LeaderError> {
-        self.ask(|reply| LeaderCommand::LacksRow { stream, table, reply }).await.map(|_| ())
+        self.request(|reply| LeaderCommand::LacksRow { stream, table, reply }).await.map(|_| ())
     }
 
-    async fn notify(&self, puller: PullerId, notice: Notice) -> Result<Noted, LeaderError> {
-        self.ask(|reply| LeaderCommand::Notify { puller, notice, reply }).await
+    async fn notify(&self, puller: PullerId, notice: Notice) -> Result<NoticeResult, LeaderError> {
+        self.request(|reply| LeaderCommand::Notify { puller, notice, reply }).await
     }
 
     async fn stream_state(
@@ -74,7 +74,7 @@ impl TransactionLeader for LeaderHandle {
         puller: Epoch,
         state: StreamState,
     ) -> Result<Directives, LeaderError> {
-        self.ask(|reply| LeaderCommand::State { stream, puller, state, reply }).await
+        self.request(|reply| LeaderCommand::State { stream, puller, state, reply }).await
     }
 
     async fn transaction_record(&self, transaction: TransactionId) -> Result<Option<TransactionRecord>, LeaderError> {
@@ -82,13 +82,13 @@ impl TransactionLeader for LeaderHandle {
     }
 }
 
-/// The transaction record, as the log's fold has it.
+/// Builds the transaction record from the coordinator's state.
 fn record(coordinator: &Coordinator, id: TransactionId) -> Option<TransactionRecord> {
     let state = coordinator.state();
     let found = state.transactions.get(id)?;
     let mut status = found.status();
     if found.decision.is_some_and(|decision| decision.position > coordinator.durable()) {
-        // The decision is on its way to the log: nobody hears of it before it is there.
+        // The decision is not durable yet, so it must not be revealed.
         status = TransactionStatus::WaitingToCommit;
     }
     let name = |stream: SourceTabletId| state.stream_name(stream).to_owned();
@@ -130,9 +130,9 @@ impl From<Refused> for LeaderError {
         match refused {
             Refused::OutOfOrder { held, follows } => Self::OutOfOrder { held, follows },
             Refused::Fenced { .. } => Self::Fenced(refused.to_string()),
-            Refused::Damage(cause) | Refused::Disputed(cause, _) => Self::Stop(cause.into()),
+            Refused::Inconsistent(cause) | Refused::Disputed(cause, _) => Self::Stop(cause.into()),
             Refused::ForeignSlot(_) => Self::Refused(refused.to_string().into()),
-            Refused::UnknownStream(_) | Refused::AskedAgain(_) | Refused::StillCopied(_) => {
+            Refused::UnknownStream(_) | Refused::CopyRequestedAgain(_) | Refused::CopyInProgress(_) => {
                 Self::Unavailable(refused.to_string())
             }
         }

@@ -1,13 +1,12 @@
-//! The transaction leader as others call it.
+//! The transaction leader's interface.
 //!
-//! `contract` is the trait and its types. `handle` is the way to the leader of this process, by which it is also a
-//! [`TransactionLeader`] (`in_process`) and decides releases (`releases`). [`grpc`] carries the trait between processes.
+//! `contract` defines the trait and its types. `handle` is the channel to this process's leader; it implements [`TransactionLeader`] (`in_process`) and decides joint commits (`joint_commits`). [`grpc`] carries the trait between processes.
 
 mod contract;
 pub mod grpc;
 mod handle;
 mod in_process;
-mod releases;
+mod joint_commits;
 
 pub use contract::{
     CopyFinished, CreatedSlot, Directives, LeaderError, LeftOut, OpenStreamRequest, PullerId, Reported, StreamOpened,

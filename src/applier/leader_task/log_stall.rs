@@ -1,4 +1,4 @@
-//! For how long the log's thread has been at one write, and why. The coordinator runs ahead of the log, so it cannot tell.
+//! Tracks how long the log thread has been busy with one write, and why. The coordinator runs ahead of the transaction log, so it cannot detect a stall.
 
 use crate::limits::LOG_STALLED_AFTER;
 use crate::txn_log::LogError;
@@ -29,8 +29,8 @@ impl LogStall {
         *self.0.lock() = None;
     }
 
-    /// The time and the cause, if the write takes too long.
-    pub(crate) fn now(&self) -> Option<(Duration, String)> {
+    /// Returns the duration and cause if the current write is taking too long.
+    pub(crate) fn current(&self) -> Option<(Duration, String)> {
         let write = self.0.lock();
         let write = write.as_ref().filter(|write| write.since.elapsed() >= LOG_STALLED_AFTER)?;
         let cause = write.last_error.as_deref().unwrap_or("it does not answer; check its disk or its server");

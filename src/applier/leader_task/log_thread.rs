@@ -1,4 +1,4 @@
-//! The thread that owns the transaction log. Engines block, and one caller at a time is their contract.
+//! The thread that owns the transaction log. Log engines block, and allow only one caller at a time.
 
 use super::log_stall::LogStall;
 use crate::applier::exit::ExitReason;
@@ -7,36 +7,36 @@ use crate::limits::{RETRY_FIRST_MS, RETRY_LAST_MS};
 use crate::metrics::{LOG_APPEND_SECONDS, LOG_APPENDS, LOG_CONFLICTS, LOG_FENCED, LOG_INDETERMINATE};
 use crate::planted::{Bug, planted};
 use crate::record::{Epoch, LogPosition};
-use crate::txn_log::{Fate, LogError, Snapshot, TransactionLog, read_back};
+use crate::txn_log::{AppendOutcome, LogError, Snapshot, TransactionLog, read_back};
 use ::metrics::{counter, histogram};
 use bytes::Bytes;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tracing::warn;
 
-/// What the log is to do, in order.
+/// A command for the log thread. Commands run in order.
 #[derive(Debug)]
 pub(crate) enum LogCommand {
     Append {
         position: LogPosition,
         entry: Bytes,
     },
-    /// Store a snapshot, then forget what it includes.
+    /// Stores a snapshot, then trims the entries that it covers.
     Snapshot(Snapshot),
 }
 
-/// What became of it.
+/// The result of a command.
 #[derive(Debug)]
 pub(crate) enum LogEvent {
     /// The entry at this position is durable.
     Durable(LogPosition),
     /// The snapshot is durable.
     SnapshotStored,
-    /// The log is lost to this owner.
-    Ended(ExitReason),
+    /// This owner can no longer use the log.
+    Exited(ExitReason),
 }
 
-/// Runs commands until there are no more, or the log is lost.
+/// Runs commands until the channel closes or the log is lost.
 pub(crate) async fn run(
     mut log: Box<dyn TransactionLog>,
     epoch: Epoch,
@@ -55,15 +55,14 @@ pub(crate) async fn run(
             }
         };
         stall.end();
-        let last = event.is_err();
-        if events.send(event.unwrap_or_else(LogEvent::Ended)).await.is_err() || last {
+        let is_last = event.is_err();
+        if events.send(event.unwrap_or_else(LogEvent::Exited)).await.is_err() || is_last {
             return;
         }
     }
 }
 
-/// Appends until the outcome is known. An entry whose append was not answered is appended again at the same position:
-/// whichever of the two lands stands there once, and nothing else may (rule "known outcome").
+/// Appends until the outcome is known. An append without a response is repeated at the same position. Whichever attempt succeeds, the entry is stored once, and no other entry may take its position (rule "known outcome").
 async fn append(
     log: &mut dyn TransactionLog,
     epoch: Epoch,
@@ -71,17 +70,17 @@ async fn append(
     entry: Bytes,
     stall: &LogStall,
 ) -> Result<(), ExitReason> {
-    let mut backoff = patience(epoch);
-    let begun = Instant::now();
-    let appended = || {
+    let mut backoff = new_backoff(epoch);
+    let started_at = Instant::now();
+    let record_append = || {
         counter!(LOG_APPENDS).increment(1);
-        histogram!(LOG_APPEND_SECONDS).record(begun.elapsed().as_secs_f64());
+        histogram!(LOG_APPEND_SECONDS).record(started_at.elapsed().as_secs_f64());
     };
     loop {
         let error = match log.append(position, epoch, entry.clone()).await {
             Err(LogError::Indeterminate(_)) if planted(Bug::UnknownAppendCounts) => return Ok(()),
             Ok(_) => {
-                appended();
+                record_append();
                 return Ok(());
             }
             Err(error) => error,
@@ -91,21 +90,21 @@ async fn append(
             LogError::Conflict { .. } => counter!(LOG_CONFLICTS).increment(1),
             LogError::Fenced { .. } => counter!(LOG_FENCED).increment(1),
             LogError::Indeterminate(_) => counter!(LOG_INDETERMINATE).increment(1),
-            LogError::Unavailable(_) | LogError::Damaged(_) | LogError::Poisoned(_) | LogError::Unfit(_) => {}
+            LogError::Unavailable(_) | LogError::Damaged(_) | LogError::Poisoned(_) | LogError::Unusable(_) => {}
         }
         let happened = match &error {
-            // The position may be taken by this very entry, whose first append was not answered.
+            // The position may contain this same entry, from an earlier attempt that got no response.
             LogError::Conflict { .. } | LogError::Indeterminate(_) => {
                 match read_back(log, position, epoch, &entry).await {
-                    Ok(Fate::Happened) => {
-                        appended();
+                    Ok(AppendOutcome::Stored) => {
+                        record_append();
                         return Ok(());
                     }
-                    Ok(Fate::Not) => Some(false),
-                    Ok(Fate::Open) => None,
-                    Err(error) => match ExitReason::of_log(&error) {
-                        Some(ended) => return Err(ended),
-                        // A conflict may be with this very entry, so it ends nothing before the position was read.
+                    Ok(AppendOutcome::NotStored) => Some(false),
+                    Ok(AppendOutcome::Pending) => None,
+                    Err(error) => match ExitReason::from_log_error(&error) {
+                        Some(exit) => return Err(exit),
+                        // The conflict may be with this same entry, so it is not fatal until the position has been read back.
                         None => {
                             warn!(%position, %error, "the append is tried again");
                             tokio::time::sleep(backoff.next_wait()).await;
@@ -119,8 +118,8 @@ async fn append(
         if happened == Some(false) {
             return Err(ExitReason::Fenced(format!("the log holds another entry at {position}")));
         }
-        match ExitReason::of_log(&error) {
-            Some(ended) => return Err(ended),
+        match ExitReason::from_log_error(&error) {
+            Some(exit) => return Err(exit),
             None => warn!(%position, %error, "the append is tried again"),
         }
         tokio::time::sleep(backoff.next_wait()).await;
@@ -134,7 +133,7 @@ async fn store_snapshot(
     stall: &LogStall,
 ) -> Result<(), ExitReason> {
     let position = snapshot.position;
-    let mut backoff = patience(epoch);
+    let mut backoff = new_backoff(epoch);
     loop {
         let stored = match log.write_snapshot(epoch, snapshot.clone()).await {
             Ok(()) => log.trim(epoch, position).await,
@@ -142,14 +141,14 @@ async fn store_snapshot(
         };
         let Err(error) = stored else { return Ok(()) };
         stall.failed(&error);
-        match ExitReason::of_log(&error) {
-            Some(ended) => return Err(ended),
+        match ExitReason::from_log_error(&error) {
+            Some(exit) => return Err(exit),
             None => warn!(%position, %error, "the snapshot is tried again"),
         }
         tokio::time::sleep(backoff.next_wait()).await;
     }
 }
 
-fn patience(epoch: Epoch) -> Backoff {
+fn new_backoff(epoch: Epoch) -> Backoff {
     Backoff::new(Duration::from_millis(RETRY_FIRST_MS), Duration::from_millis(RETRY_LAST_MS), epoch.0)
 }

@@ -1,26 +1,25 @@
-//! The transaction leader of this process at work.
+//! The running transaction leader of this process.
 //!
-//! `start` takes the log over (`recovery`, `fold`, `seal`) and starts `task`, which owns the coordinator; `log_thread`, which owns the log;
-//! and an executor for each replica tablet. `probes` asks the source's servers what the coordinator wants to know.
+//! `start` takes over the transaction log (`recovery`, `replay`, `moved_entry`). It then starts `task`, which owns the coordinator; `log_thread`, which owns the log; and an executor for each replica tablet. `probes` queries the source servers for the coordinator.
 
-mod fold;
+mod replay;
 mod local;
 mod log_stall;
 mod log_thread;
-mod marker_faults;
+mod marker_errors;
 mod open_context;
 mod probes;
 mod recovery;
-mod seal;
+mod moved_entry;
 mod snapshots;
 mod start;
 mod task;
 mod wait_meter;
 
-pub use fold::{LogFold, RecoveryError};
+pub use replay::{ReplayedLog, RecoveryError};
 pub(crate) use log_stall::LogStall;
 pub use recovery::Succession;
 pub(crate) use start::LocalLeader;
 pub use start::StartError;
 #[cfg(feature = "surfaces")]
-pub(crate) use {recovery::recover, seal::Seal};
+pub(crate) use {recovery::recover, moved_entry::MovedEntry};

@@ -1,11 +1,11 @@
-//! What a puller is given when it opens its stream.
+//! Builds the response to a puller that opens its stream.
 
 use crate::applier::leader::StreamOpened;
 use crate::coordinator::{CommitOrder, StreamOpening, TabletMap};
 use crate::record::{Epoch, SourceTabletId};
 use crate::source::{OpenBranch, Resume};
 
-/// What every puller is given beside its stream's opening.
+/// The part of the response that is the same for every stream.
 pub(crate) struct OpenContext {
     pub(crate) owner: Epoch,
     pub(crate) log_id: String,
@@ -31,7 +31,7 @@ impl OpenContext {
             map: self.map,
             streams: self.streams,
             commit_order: self.commit_order,
-            slot_stands: opening.slot.is_some(),
+            slot_exists: opening.slot.is_some(),
             resume: Resume {
                 stream: opening.stream,
                 identity: opening.identity,

@@ -1,7 +1,7 @@
-//! Questions that the transaction leader has for the source's servers.
+//! The transaction leader's queries to the source servers.
 
 use crate::applier::leader::{LeaderCommand, LeaderHandle};
-use crate::applier::pull::{StreamContext, answer, ask};
+use crate::applier::pull::{StreamContext, probe_source, with_probe_timeout};
 use crate::coordinator::{Fence, Output, State};
 use crate::record::{LogPosition, OpId, SourceTabletId, SourceTransactionId};
 use futures::future::{BoxFuture, join_all};
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use tokio::task::JoinSet;
 use tracing::debug;
 
-/// Runs probes beside everything else. The machine asks for one round and one fence at a time, so few run at once.
+/// Runs probes in the background. The coordinator requests one round and one fence at a time, so few run concurrently.
 pub(crate) struct Probes {
     streams: Vec<Arc<StreamContext>>,
     inputs: LeaderHandle,
@@ -22,8 +22,7 @@ impl Probes {
         Self { streams, inputs, running: JoinSet::new() }
     }
 
-    /// Runs a probe; its result comes back as an input. A stream that joins anew has another number under its name. The log says
-    /// whom it follows: somebody else may pull it, and this process may never have opened it.
+    /// Starts a probe; its result comes back as a leader input. Streams are matched by name, because a stream that rejoins gets a new ID. The server's identity comes from the transaction log, because another process may pull the stream and this one may never have opened it.
     pub(crate) fn run(&mut self, output: Output, state: &State) {
         while self.running.try_join_next().is_some() {}
         let inputs = self.inputs.clone();
@@ -31,14 +30,14 @@ impl Probes {
             let context = |stream: &SourceTabletId| {
                 let record = state.stream(*stream)?;
                 let context = self.streams.iter().find(|context| context.name == record.name)?;
-                context.source.follows(&record.identity);
+                context.source.set_expected_identity(&record.identity);
                 Some((*stream, Arc::clone(context)))
             };
             of.iter().filter_map(context).collect()
         };
         let probe: BoxFuture<'static, ()> = match output {
-            Output::TakeRound { begun_after, of } => Box::pin(take_round(streams(&of), inputs, begun_after)),
-            Output::TakeFence { of } => Box::pin(take_fence(streams(&of), inputs)),
+            Output::TakeRound { begun_after, streams: of } => Box::pin(take_round(streams(&of), inputs, begun_after)),
+            Output::TakeFence { streams: of } => Box::pin(take_fence(streams(&of), inputs)),
             Output::CheckPrepared { stream, transactions } => {
                 Box::pin(check_prepared(streams(&[stream]), inputs, stream, transactions))
             }
@@ -49,22 +48,22 @@ impl Probes {
     }
 }
 
-/// The streams that are asked about, of those that this process can ask.
+/// The streams to probe, limited to those that this process has a source for.
 type Streams = BTreeMap<SourceTabletId, Arc<StreamContext>>;
 
-/// Every server's flush position, read at once; sources with a common clock have none.
+/// Reads every server's flush position concurrently. Sources with a common clock have none.
 async fn flushed(streams: &Streams) -> Option<Vec<(SourceTabletId, OpId)>> {
-    let asked = streams.iter().map(|(&stream, context)| async move {
-        let position = answer(context, "its position", context.source.flushed()).await?;
+    let requests = streams.iter().map(|(&stream, context)| async move {
+        let position = probe_source(context, "its position", context.source.flushed()).await?;
         Some(position.map(|position| (stream, position)))
     });
-    let answers: Option<Vec<_>> = join_all(asked).await.into_iter().collect();
-    Some(answers?.into_iter().flatten().collect())
+    let results: Option<Vec<_>> = join_all(requests).await.into_iter().collect();
+    Some(results?.into_iter().flatten().collect())
 }
 
-async fn take_round(streams: Streams, inputs: LeaderHandle, begun_after: LogPosition) {
+async fn take_round(streams: Streams, inputs: LeaderHandle, started_after: LogPosition) {
     let positions = flushed(&streams).await;
-    inputs.send(LeaderCommand::Round { begun_after, positions }).await;
+    inputs.send(LeaderCommand::Round { started_after, positions }).await;
 }
 
 async fn take_fence(streams: Streams, inputs: LeaderHandle) {
@@ -72,14 +71,14 @@ async fn take_fence(streams: Streams, inputs: LeaderHandle) {
     inputs.send(LeaderCommand::Fence(fence)).await;
 }
 
-/// What is prepared on *every* server is read between two readings of every server's position.
+/// Reads the prepared transactions of *every* server between two readings of every server's position.
 async fn fence(streams: &Streams) -> Option<Fence> {
     let before = flushed(streams).await?;
-    let asked = streams.iter().map(|(&stream, context)| async move {
-        let prepared = answer(context, "what is prepared", context.source.prepared()).await?;
+    let requests = streams.iter().map(|(&stream, context)| async move {
+        let prepared = probe_source(context, "what is prepared", context.source.prepared()).await?;
         Some(prepared.into_iter().map(move |prepared| (stream, prepared.transaction)))
     });
-    let prepared: Option<Vec<_>> = join_all(asked).await.into_iter().collect();
+    let prepared: Option<Vec<_>> = join_all(requests).await.into_iter().collect();
     let prepared = prepared?.into_iter().flatten().collect();
     Some(Fence { before, prepared, positions: flushed(streams).await? })
 }
@@ -91,21 +90,21 @@ async fn check_prepared(
     transactions: Vec<SourceTransactionId>,
 ) {
     let Some(context) = streams.get(&stream) else { return };
-    let asked = async {
-        let prepared = answer(context, "what is prepared", context.source.prepared()).await?;
-        let gone = |t: &SourceTransactionId| !prepared.iter().any(|prepared| prepared.transaction == *t);
-        let gone: Vec<_> = transactions.into_iter().filter(gone).collect();
-        // Read after they were gone: what they left lies below.
-        Some((gone, answer(context, "its position", context.source.flushed()).await?.unwrap_or(OpId::ZERO)))
+    let request = async {
+        let prepared = probe_source(context, "what is prepared", context.source.prepared()).await?;
+        let is_resolved = |t: &SourceTransactionId| !prepared.iter().any(|prepared| prepared.transaction == *t);
+        let resolved: Vec<_> = transactions.into_iter().filter(is_resolved).collect();
+        // The position is read after the transactions were resolved, so all their records are before it.
+        Some((resolved, probe_source(context, "its position", context.source.flushed()).await?.unwrap_or(OpId::ZERO)))
     };
-    // None gone is an answer too: the machine asks again.
-    let (transactions, position) = asked.await.unwrap_or((Vec::new(), OpId::ZERO));
+    // An empty result must be sent too, so that the coordinator asks again.
+    let (transactions, position) = request.await.unwrap_or((Vec::new(), OpId::ZERO));
     inputs.send(LeaderCommand::FenceResolved { stream, transactions, position }).await;
 }
 
 async fn nudge(streams: Streams, stream: SourceTabletId) {
     let Some(context) = streams.get(&stream) else { return };
-    if let Err(cause) = ask(context.source.nudge()).await {
+    if let Err(cause) = with_probe_timeout(context.source.nudge()).await {
         debug!(stream = %context.name, %cause, "the stream could not be nudged");
     }
 }

@@ -1,28 +1,28 @@
-//! Taking a log over: open, then fold.
+//! Takes over a transaction log: opens it, then replays it.
 
-use super::fold::{LogFold, RecoveryError};
+use super::replay::{ReplayedLog, RecoveryError};
 use crate::coordinator::Settings;
 use crate::record::Epoch;
 use crate::txn_log::TransactionLog;
 
-/// What a standby knows of the log that it takes.
+/// What a standby knows about the log that it takes over.
 pub struct Succession {
-    /// The epoch whose owner is gone; `None` where there is no log yet. Of all who name it, one succeeds.
+    /// The epoch of the previous owner; `None` if there is no log yet. Of all daemons that name this epoch, only one succeeds.
     pub after: Option<Epoch>,
-    /// What it has read while it stood by.
-    pub fold: Option<LogFold>,
+    /// What the daemon replayed as a standby.
+    pub replayed: Option<ReplayedLog>,
 }
 
-/// Opens the log, which fences every owner before, and folds it.
+/// Opens the log, which fences all earlier owners, and replays it.
 pub(crate) async fn recover(
     log: &mut dyn TransactionLog,
     owner: &str,
     settings: Settings,
     succession: Option<Box<Succession>>,
-) -> Result<LogFold, RecoveryError> {
+) -> Result<ReplayedLog, RecoveryError> {
     let opened = match &succession {
         Some(succession) => log.open_after(owner, succession.after).await?,
         None => log.open(owner).await?,
     };
-    Box::pin(LogFold::of(log, opened, &settings, succession.and_then(|succession| succession.fold))).await?.unsealed()
+    Box::pin(ReplayedLog::replay(log, opened, &settings, succession.and_then(|succession| succession.replayed))).await?.check_not_moved()
 }

@@ -1,7 +1,6 @@
-//! The part of an applier that owns the transaction records: it takes the log over, and starts the leader's task, the log's
-//! thread, and an executor for each replica tablet.
+//! Starts the transaction leader of an applier: takes over the transaction log, and starts the leader's task, the log thread, and an executor for each replica tablet.
 
-use super::fold::{LogFold, RecoveryError};
+use super::replay::{ReplayedLog, RecoveryError};
 use super::log_stall::LogStall;
 use super::log_thread::{self, LogCommand, LogEvent};
 use super::probes::Probes;
@@ -13,7 +12,7 @@ use crate::applier::exit::ExitReason;
 use crate::applier::host::Host;
 use crate::applier::inspector::LeaderView;
 use crate::applier::leader::{LeaderCommand, LeaderHandle};
-use crate::applier::local::{LocalBook, LocalTables};
+use crate::applier::local::{LocalShared, LocalTables};
 use crate::applier::positions;
 use crate::applier::pull::StreamContext;
 use crate::applier::read_state::{FinishedCounts, PullerStates, ReadState};
@@ -37,22 +36,22 @@ pub enum StartError {
     /// The log could not be taken over.
     #[error("the transaction log: {0}")]
     Recovery(#[from] RecoveryError),
-    /// The log was made with another configuration: the text says what differs and how to mend it.
+    /// The log was created with a different configuration. The message says what differs and how to fix it.
     #[error("{0}")]
     Configuration(String),
     /// The log and the replica's tablets do not belong together.
     #[error("{what}; {remedy}")]
     OtherLog { what: String, remedy: &'static str },
-    /// A shared log takes no heartbeats.
+    /// Heartbeats cannot be written to a shared log.
     #[error("heartbeats beside the transaction log: {0}")]
     Heartbeat(String),
-    /// A daemon on a shared log must not take it yet, and why.
+    /// This daemon must not take over the shared log yet. The message says why.
     #[error("{0}")]
     NotYet(String),
     /// The sources of a new term could not be set up.
     #[error("{0}")]
     Sources(String),
-    /// The log's thread could not be started.
+    /// The log thread could not be started.
     #[error("the log's thread: {0}")]
     Thread(#[from] std::io::Error),
 }
@@ -62,13 +61,13 @@ pub(crate) struct LocalLeader {
     pub(crate) queues: Vec<Arc<ApplyQueue>>,
     pub(crate) executors: JoinSet<Result<(), ExitReason>>,
     pub(crate) task: JoinSet<ExitReason>,
-    /// What tablets do ahead, and the log, where it is a task: they end with the applier.
+    /// The tablets' background work, and the log if it runs as a task. They stop with the applier.
     #[expect(dead_code, reason = "held, so that dropping the applier ends them")]
-    beside: JoinSet<()>,
+    background: JoinSet<()>,
 }
 
 impl LocalLeader {
-    /// Takes the log over, and starts what a leader needs.
+    /// Takes over the transaction log and starts the leader's tasks.
     pub(crate) async fn start(
         host: &Host,
         log: Box<dyn TransactionLog>,
@@ -78,30 +77,30 @@ impl LocalLeader {
         streams: &[Arc<StreamContext>],
         owner: &str,
     ) -> Result<Self, StartError> {
-        let mut beside = JoinSet::new();
+        let mut background = JoinSet::new();
         let entry_overhead = log.entry_overhead();
         let local_settings = settings.local.clone();
         let OwnedLog { recovered, commands, events, stall } =
-            take_over(host, log, settings, succession, owner, &mut beside).await?;
+            take_over(host, log, settings, succession, owner, &mut background).await?;
         let snapshots = SnapshotSchedule::new(host.snapshot_after_bytes, entry_overhead, &recovered);
-        let LogFold { mut coordinator, opened: Opened { epoch, log_id, .. }, .. } = recovered;
+        let ReplayedLog { mut coordinator, opened: Opened { epoch, log_id, .. }, .. } = recovered;
         let now = host.clock.now();
-        coordinator.handle_opened(now, epoch, owner, &tablets.cut()).map_err(StartError::Configuration)?;
-        release_removed_streams(&mut coordinator, streams, now);
+        coordinator.handle_opened(now, epoch, owner, &tablets.partitioning()).map_err(StartError::Configuration)?;
+        remove_unconfigured_streams(&mut coordinator, streams, now);
         let (sender, inputs) = mpsc::channel(LEADER_INPUTS);
         let leader = LeaderHandle::new(sender);
         let mut executors = JoinSet::new();
         let mut queues = BTreeMap::new();
-        let mapped = tablets.of(coordinator.map()).map_err(|problem| StartError::Configuration(problem.to_string()))?;
-        let book = LocalBook::open(local_settings, coordinator.state(), &log_id, &host.clock);
-        let book = Arc::new(
-            book.map_err(|error| StartError::Configuration(format!("{error}; run the newer untorn that made it")))?,
+        let mapped = tablets.resolve(coordinator.map()).map_err(|problem| StartError::Configuration(problem.to_string()))?;
+        let local_shared = LocalShared::open(local_settings, coordinator.state(), &log_id, &host.clock);
+        let local_shared = Arc::new(
+            local_shared.map_err(|error| StartError::Configuration(format!("{error}; run the newer untorn that made it")))?,
         );
         let router = Router::new(coordinator.map().clone());
         for (index, tablet) in mapped.iter().cloned().enumerate() {
-            prepare_tablet(&tablet.leader, &coordinator, &leader, &mut beside);
+            prepare_tablet(&tablet.leader, &coordinator, &leader, &mut background);
             if coordinator.is_read_directly() {
-                beside.spawn(positions::publish(Arc::clone(&tablet.leader), leader.clone(), streams.to_vec()));
+                background.spawn(positions::publish(Arc::clone(&tablet.leader), leader.clone(), streams.to_vec()));
             }
             let queue = Arc::new(ApplyQueue::default());
             queues.insert(tablet.id, (Arc::clone(&queue), Vec::new()));
@@ -109,7 +108,7 @@ impl LocalLeader {
             executors.spawn(executor.run(host.seed(index)));
         }
         let all_queues: Vec<_> = queues.values().map(|(queue, _)| Arc::clone(queue)).collect();
-        let (shown, read_state) = watch::channel(ReadState::default());
+        let (read_state_sender, read_state) = watch::channel(ReadState::default());
         let (pullers, pullers_view) = watch::channel(pullers_at_start(&coordinator, now));
         let finished = Arc::new(FinishedCounts::default());
         let driver = LeaderTask {
@@ -118,31 +117,31 @@ impl LocalLeader {
             log_events: events,
             queues,
             probes: Probes::new(streams.to_vec(), leader.clone()),
-            shown,
+            read_state: read_state_sender,
             pullers,
             clock: host.clock.clone(),
             owner: epoch,
             log_id,
-            // As the log says: without a source the configuration does not.
+            // Taken from the log, because a configuration without sources does not determine it.
             commit_order: coordinator.state().commit_order,
             is_a_source: !coordinator.is_read_directly(),
             coordinator,
-            local: Arc::clone(&book),
-            joins: streams.is_empty(),
+            local: Arc::clone(&local_shared),
+            accepts_new_streams: streams.is_empty(),
             waiting: BTreeMap::new(),
             in_flight: None,
             snapshots,
             wait_meter: WaitMeter::new(),
-            marker_faults: Default::default(),
-            settling: Vec::new(),
+            marker_errors: Default::default(),
+            flush_waiters: Vec::new(),
             to_check: BTreeMap::new(),
             finished: Arc::clone(&finished),
         };
         let mut task = JoinSet::new();
         task.spawn(driver.run());
-        let reader = Reader { shown: read_state, tablets: tablets.clone(), queues: all_queues[..].into() };
+        let reader = Reader { read_state, tablets: tablets.clone(), queues: all_queues[..].into() };
         let view = LeaderView {
-            local: LocalTables::new(book, leader.clone(), reader.clone(), router, mapped),
+            local: LocalTables::new(local_shared, leader.clone(), reader.clone(), router, mapped),
             leader,
             reader,
             pullers: pullers_view,
@@ -150,50 +149,50 @@ impl LocalLeader {
             queues: all_queues.clone(),
             finished,
             log_stall: stall,
-            cutting: Arc::default(),
+            cut_lock: Arc::default(),
         };
-        Ok(Self { view, queues: all_queues, executors, task, beside })
+        Ok(Self { view, queues: all_queues, executors, task, background })
     }
 }
 
-/// A log that was taken over, and the way to the thread that owns it.
+/// A transaction log that was taken over, and the channels to the thread that owns it.
 struct OwnedLog {
-    recovered: LogFold,
+    recovered: ReplayedLog,
     commands: mpsc::Sender<LogCommand>,
     events: mpsc::Receiver<LogEvent>,
     stall: Arc<LogStall>,
 }
 
-/// Recovers the log on the thread that owns it from then on; where its engine does not block, that is a task in `beside`.
+/// Recovers the log on the thread that owns it from then on. If its engine does not block, a task in `background` is used instead.
 async fn take_over(
     host: &Host,
     mut log: Box<dyn TransactionLog>,
     settings: Settings,
     succession: Option<Box<Succession>>,
     owner: &str,
-    beside: &mut JoinSet<()>,
+    background: &mut JoinSet<()>,
 ) -> Result<OwnedLog, StartError> {
     let (commands, next_commands) = mpsc::channel(4);
     let (events_out, events) = mpsc::channel(4);
-    let (answer, recovered) = oneshot::channel();
+    let (reply, recovered) = oneshot::channel();
     let owner = owner.to_owned();
     let listener = events_out.clone();
     let stall = Arc::new(LogStall::default());
-    let noted = Arc::clone(&stall);
-    let owning = async move {
+    let thread_stall = Arc::clone(&stall);
+    let own_log = async move {
         let result = recovery::recover(log.as_mut(), &owner, settings, succession).await;
         let epoch = result.as_ref().map(|recovered| recovered.opened.epoch).ok();
-        if answer.send(result).is_ok()
+        if reply.send(result).is_ok()
             && let Some(epoch) = epoch
         {
-            log_thread::run(log, epoch, next_commands, events_out, &noted).await;
+            log_thread::run(log, epoch, next_commands, events_out, &thread_stall).await;
         }
     };
-    // A log that does not answer would be tried for ever, in a process that outlives its applier.
+    // Stop when the applier is gone. Otherwise a process that outlives its applier would retry an unresponsive log forever.
     let work = async move {
         tokio::select! {
             biased;
-            () = Box::pin(owning) => {}
+            () = Box::pin(own_log) => {}
             () = listener.closed() => {}
         }
     };
@@ -201,15 +200,14 @@ async fn take_over(
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         std::thread::Builder::new().name("log".into()).spawn(move || runtime.block_on(work))?;
     } else {
-        beside.spawn(work);
+        background.spawn(work);
     }
     let recovered = recovered.await.map_err(|_| std::io::Error::other("it ended before it had opened the log"))?;
     Ok(OwnedLog { recovered: recovered?, commands, events, stall })
 }
 
-/// Has the log forget streams that the configuration does not name any more. Without any, pullers elsewhere name the
-/// streams, or there are none.
-fn release_removed_streams(coordinator: &mut Coordinator, streams: &[Arc<StreamContext>], now: HybridTime) {
+/// Removes streams that are no longer in the configuration from the transaction log. If the configuration has no streams, nothing is removed: either pullers in other processes name them, or there are none.
+fn remove_unconfigured_streams(coordinator: &mut Coordinator, streams: &[Arc<StreamContext>], now: HybridTime) {
     let names: Vec<&str> = streams.iter().map(|context| context.name.as_str()).collect();
     if names.is_empty() {
         return;
@@ -219,52 +217,51 @@ fn release_removed_streams(coordinator: &mut Coordinator, streams: &[Arc<StreamC
     } else {
         "are not seen from here on"
     };
-    for gone in coordinator.handle_configured(now, &names) {
+    for removed in coordinator.handle_configured(now, &names) {
         warn!(
-            stream = gone,
+            stream = removed,
             "the configuration does not name this source tablet any more: its rows {rows}, and what it had prepared is \
              discarded. Its slot stays on its server and keeps WAL there until somebody drops it (pg_drop_replication_slot)"
         );
     }
 }
 
-/// Gives a replica tablet its way to the log, and starts what it does beside taking decisions.
+/// Connects a replica tablet to the transaction log and starts its background tasks.
 fn prepare_tablet(
     tablet: &Arc<dyn TabletLeader>,
     coordinator: &Coordinator,
     leader: &LeaderHandle,
-    beside: &mut JoinSet<()>,
+    background: &mut JoinSet<()>,
 ) {
-    tablet.release_through(Arc::new(leader.clone()));
+    tablet.set_joint_commit_log(Arc::new(leader.clone()));
     let state = coordinator.state();
     if state.commit_order == CommitOrder::Ordered {
-        let taking_part = state.streams.iter().filter(|stream| !stream.left);
-        let names: Vec<_> = taking_part.map(|record| (record.stream, record.name.clone())).collect();
-        tablet.name_streams(&names);
+        let active = state.streams.iter().filter(|stream| !stream.left);
+        let names: Vec<_> = active.map(|record| (record.stream, record.name.clone())).collect();
+        tablet.set_stream_names(&names);
     }
     let ahead = Arc::clone(tablet);
-    beside.spawn(async move { ahead.work_ahead().await });
-    beside.spawn(copy_emptied(Arc::clone(tablet), leader.clone()));
+    background.spawn(async move { ahead.run_background_work().await });
+    background.spawn(copy_emptied(Arc::clone(tablet), leader.clone()));
 }
 
-/// Whoever pulls a stream elsewhere may be gone: it lags from here on, until its source answers. Nor may one that lost a
-/// stream take it again before whoever has it has said so.
+/// Returns the initial puller states, as if every stream had just responded. A puller in another process may be gone, so its stream's lag counts from now until its source responds. And a puller that lost a stream must not take it back before the current owner has had time to send a heartbeat.
 fn pullers_at_start(coordinator: &Coordinator, now: HybridTime) -> PullerStates {
     let live = coordinator.state().streams.iter().filter(|stream| !stream.left);
-    let answered: BTreeMap<_, _> = live.map(|stream| (stream.stream, now)).collect();
-    PullerStates { heard: answered.clone(), answered, ..PullerStates::default() }
+    let responded_at: BTreeMap<_, _> = live.map(|stream| (stream.stream, now)).collect();
+    PullerStates { heartbeat_at: responded_at.clone(), responded_at, ..PullerStates::default() }
 }
 
-/// Has tables copied again that a crash of the replica's server emptied, for as long as it is polled.
+/// Requests new copies of tables that a crash of the replica server emptied. Runs for as long as it is polled.
 async fn copy_emptied(leader: Arc<dyn TabletLeader>, leader_handle: LeaderHandle) {
     let mut known = Vec::new();
     loop {
-        let emptied = leader.other_emptied(&known).await;
+        let emptied = leader.wait_for_emptied_change(&known).await;
         for table in emptied.iter().filter(|table| !known.contains(table)) {
-            let asked = leader_handle
-                .ask(|reply| LeaderCommand::Recopy { stream: None, table: Some(table.clone()), reply })
+            let result = leader_handle
+                .request(|reply| LeaderCommand::Recopy { stream: None, table: Some(table.clone()), reply })
                 .await;
-            match asked {
+            match result {
                 Ok(Ok(_)) => warn!(
                     table,
                     "a crash of the replica's server emptied this table, which is UNLOGGED there: it is copied again"

@@ -1,7 +1,7 @@
-//! The task that owns the transaction leader's machine.
+//! The task that owns the coordinator.
 
 use super::log_thread::{LogCommand, LogEvent};
-use super::marker_faults::MarkerFaultLog;
+use super::marker_errors::MarkerErrorLog;
 use super::open_context::OpenContext;
 use super::probes::Probes;
 use super::snapshots::SnapshotSchedule;
@@ -13,10 +13,10 @@ use crate::applier::leader::{
     StreamState,
 };
 use crate::applier::leader::{LeaderCommand, Reply};
-use crate::applier::local::LocalBook;
+use crate::applier::local::LocalShared;
 use crate::applier::read_state::{FinishedCounts, PullerStates, ReadState};
 use crate::applier::tablets::ApplyQueue;
-use crate::coordinator::{CommitOrder, Coordinator, Decided, MarkerFault, Output, Promise, Refused, Report, Work};
+use crate::coordinator::{CommitOrder, Coordinator, Decided, MarkerError, Output, Promise, Refused, Report, Work};
 use crate::limits::{COUNTED_TRANSACTIONS, TICK_MS};
 use crate::metrics::{CAUSE, STATUS, STREAM, TRANSACTIONS_FINISHED, WAITED};
 use crate::planted::{Bug, planted};
@@ -33,41 +33,40 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::MissedTickBehavior;
 use tracing::{debug, info, warn};
 
-/// The task that owns the machine: drains inputs, appends entries one at a time (facts gather while one is on its way,
-/// which is the group commit), answers what has become durable, and runs outputs.
+/// The task that owns the coordinator. It drains inputs, appends one entry at a time, replies once entries are durable, and executes outputs. Facts accumulate while an append is in flight, which gives group commit.
 pub(crate) struct LeaderTask {
     pub(crate) coordinator: Coordinator,
-    pub(crate) local: Arc<LocalBook>,
+    pub(crate) local: Arc<LocalShared>,
     pub(crate) inputs: mpsc::Receiver<LeaderCommand>,
     pub(crate) log: mpsc::Sender<LogCommand>,
     pub(crate) log_events: mpsc::Receiver<LogEvent>,
     pub(crate) queues: BTreeMap<ReplicaTabletId, (Arc<ApplyQueue>, Vec<Decided>)>,
     pub(crate) probes: Probes,
-    pub(crate) shown: watch::Sender<ReadState>,
+    pub(crate) read_state: watch::Sender<ReadState>,
     pub(crate) pullers: watch::Sender<PullerStates>,
     pub(crate) clock: Clock,
     pub(crate) owner: Epoch,
     pub(crate) log_id: String,
     pub(crate) commit_order: CommitOrder,
-    /// Whether pullers elsewhere name the streams: the configuration here names none.
-    pub(crate) joins: bool,
-    /// Whether the replica's tablets may be the source of another.
+    /// Whether pullers in other processes may add streams, because this configuration names none.
+    pub(crate) accepts_new_streams: bool,
+    /// Whether the replica's tablets may be the source of another replica.
     pub(crate) is_a_source: bool,
-    /// Answers that wait for the log to be durable up to a position.
+    /// Replies that wait for the log to be durable up to a position.
     pub(crate) waiting: BTreeMap<LogPosition, Vec<Box<dyn FnOnce() + Send>>>,
-    /// The position and bytes of the append that is on its way.
+    /// The position and size of the append in flight.
     pub(crate) in_flight: Option<(LogPosition, usize)>,
     pub(crate) snapshots: SnapshotSchedule,
     pub(crate) wait_meter: WaitMeter,
-    pub(super) marker_faults: MarkerFaultLog,
-    pub(crate) settling: Vec<oneshot::Sender<()>>,
-    /// Transactions that a stream's puller is to ask its source about, when it says its next word.
+    pub(super) marker_errors: MarkerErrorLog,
+    pub(crate) flush_waiters: Vec<oneshot::Sender<()>>,
+    /// Transactions that each stream's puller must check with its source. They are sent in the reply to its next heartbeat.
     pub(crate) to_check: BTreeMap<SourceTabletId, Vec<SourceTransactionId>>,
     pub(crate) finished: Arc<FinishedCounts>,
 }
 
 impl LeaderTask {
-    /// Runs until it is stopped, or the log is lost.
+    /// Runs until it is stopped or the log is lost.
     pub(crate) async fn run(mut self) -> ExitReason {
         let mut tick = tokio::time::interval(Duration::from_millis(TICK_MS));
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -75,11 +74,11 @@ impl LeaderTask {
         let mut stopping = false;
         self.publish_read_state();
         loop {
-            if let Err(ended) = self.advance().await {
-                return ended;
+            if let Err(exit) = self.advance().await {
+                return exit;
             }
             if self.in_flight.is_none() {
-                self.settling.drain(..).for_each(|reply| {
+                self.flush_waiters.drain(..).for_each(|reply| {
                     reply.send(()).ok();
                 });
             }
@@ -89,9 +88,9 @@ impl LeaderTask {
             tokio::select! {
                 biased;
                 event = self.log_events.recv() => match event {
-                    Some(LogEvent::Durable(position)) => self.durable(position),
+                    Some(LogEvent::Durable(position)) => self.on_durable(position),
                     Some(LogEvent::SnapshotStored) => self.snapshots.in_flight = false,
-                    Some(LogEvent::Ended(ended)) => return ended,
+                    Some(LogEvent::Exited(exit)) => return exit,
                     None => return ExitReason::Failed("the log's thread has ended".into()),
                 },
                 _ = tick.tick() => {
@@ -101,8 +100,8 @@ impl LeaderTask {
                         self.count_waiting();
                     }
                 }
-                taken = self.inputs.recv_many(&mut batch, 64) => {
-                    if taken == 0 {
+                count = self.inputs.recv_many(&mut batch, 64) => {
+                    if count == 0 {
                         return ExitReason::Drained;
                     }
                     for input in batch.drain(..) {
@@ -114,7 +113,7 @@ impl LeaderTask {
         }
     }
 
-    /// Begins the next append if none is on its way, and runs every output.
+    /// Starts the next append if none is in flight, and executes all outputs.
     async fn advance(&mut self) -> Result<(), ExitReason> {
         if self.in_flight.is_none() {
             self.snapshot_if_due().await?;
@@ -125,22 +124,22 @@ impl LeaderTask {
                 self.command(LogCommand::Append { position, entry: Bytes::from(bytes) }).await?;
             }
         }
-        while let Some((fault, what)) = self.coordinator.poll_marker_fault() {
-            self.marker_faults.tell(fault, &what);
-            if fault == MarkerFault::Ignored && self.pullers.borrow().ignored_markers.is_none() {
-                self.pullers.send_modify(|pullers| pullers.ignored_markers = Some(what));
+        while let Some((kind, message)) = self.coordinator.poll_marker_error() {
+            self.marker_errors.record(kind, &message);
+            if kind == MarkerError::Ignored && self.pullers.borrow().ignored_markers.is_none() {
+                self.pullers.send_modify(|pullers| pullers.ignored_markers = Some(message));
             }
         }
         while let Some(output) = self.coordinator.poll_output() {
             self.run_output(output);
         }
         for (tablet, (queue, work)) in &mut self.queues {
-            // What readers here are refused, a next replica must not take for complete.
+            // A downstream replica must not treat a state as complete that local readers are not allowed to read.
             let state = self.coordinator.state();
             let is_partial = |position| state.generation.is_joining() || state.misses_rows(position);
             let safe =
-                self.coordinator.handed_safe(*tablet).filter(|safe| !(self.is_a_source && is_partial(safe.position)));
-            queue.hand_over(work, self.coordinator.handed_through(*tablet), safe);
+                self.coordinator.delivered_safe(*tablet).filter(|safe| !(self.is_a_source && is_partial(safe.position)));
+            queue.hand_over(work, self.coordinator.delivered_through(*tablet), safe);
         }
         Ok(())
     }
@@ -149,16 +148,16 @@ impl LeaderTask {
         if self.log.send(command).await.is_ok() {
             return Ok(());
         }
-        // The thread ends only after it said why, and being fenced is no failure.
+        // The thread sends its exit reason before it exits. Report that reason, because being fenced is not a failure.
         while let Some(event) = self.log_events.recv().await {
-            if let LogEvent::Ended(ended) = event {
-                return Err(ended);
+            if let LogEvent::Exited(exit) = event {
+                return Err(exit);
             }
         }
         Err(ExitReason::Failed("the log's thread has ended".into()))
     }
 
-    /// Takes a snapshot when one is due. It holds what is on its way to the log, too, so it is stored once that is durable.
+    /// Takes a snapshot if one is due. The snapshot includes entries that are not durable yet, so it is stored only once they are.
     async fn snapshot_if_due(&mut self) -> Result<(), ExitReason> {
         if self.snapshots.is_due() {
             let (position, state) =
@@ -171,7 +170,7 @@ impl LeaderTask {
         }
     }
 
-    /// Counts what was decided, once for a transaction: at its first replica tablet.
+    /// Counts a decision in the metrics, once per transaction: at its first replica tablet.
     fn count(&self, tablet: ReplicaTabletId, decided: &Decided) {
         match &decided.work {
             Work::Commit { tablets, .. } if tablets.first() == Some(&tablet) => {
@@ -186,17 +185,17 @@ impl LeaderTask {
         }
     }
 
-    /// Counts the seconds that transactions wait, by what the oldest of them waits for.
+    /// Counts the seconds that transactions wait, labeled by what the oldest one waits for.
     fn count_waiting(&mut self) {
         let seconds = self.wait_meter.take_elapsed();
-        // Looking at each of very many would hold up what they wait for.
+        // Examining very many transactions would delay the work that they are waiting for.
         if self.coordinator.state().transactions.len() > COUNTED_TRANSACTIONS {
             return;
         }
         let Some(oldest) = self.coordinator.oldest_waiting() else { return };
         let Some(wait) = oldest.waits_for else { return };
         let stream = wait.stream().map_or("", |stream| self.coordinator.state().stream_name(stream)).to_owned();
-        let waited = self.wait_meter.whole(seconds * self.coordinator.transaction_counts().waiting_to_commit as f64);
+        let waited = self.wait_meter.take_whole_seconds(seconds * self.coordinator.transaction_counts().waiting_to_commit as f64);
         counter!(WAITED, CAUSE => wait.cause().to_string(), STREAM => stream).increment(waited);
     }
 
@@ -209,26 +208,26 @@ impl LeaderTask {
                 }
             }
             Output::CheckRunning { stream, transactions } => {
-                // Its puller asks, wherever that lives.
+                // The stream's puller does the check, whichever process it runs in.
                 self.to_check.insert(stream, transactions);
             }
             probe => self.probes.run(probe, self.coordinator.state()),
         }
     }
 
-    fn durable(&mut self, position: LogPosition) {
+    fn on_durable(&mut self, position: LogPosition) {
         if let Some((_, bytes)) = self.in_flight.take() {
             self.snapshots.count_entry(bytes);
         }
         self.coordinator.handle_durable(position);
         self.publish_read_state();
         let later = self.waiting.split_off(&position.next());
-        for answers in std::mem::replace(&mut self.waiting, later).into_values() {
-            answers.into_iter().for_each(|answer| answer());
+        for replies in std::mem::replace(&mut self.waiting, later).into_values() {
+            replies.into_iter().for_each(|respond| respond());
         }
     }
 
-    /// A puller says what it does, news or the same once more, and hears what is wanted of it.
+    /// Handles a puller's heartbeat, whether or not its state changed, and returns the directives for it.
     fn on_puller_state(
         &mut self,
         now: HybridTime,
@@ -236,12 +235,12 @@ impl LeaderTask {
         puller: Epoch,
         state: StreamState,
     ) -> Result<Directives, LeaderError> {
-        let held = self.coordinator.state().stream(stream).map(|record| record.puller);
-        if held != Some(puller) {
+        let current_epoch = self.coordinator.state().stream(stream).map(|record| record.puller);
+        if current_epoch != Some(puller) {
             return Err(LeaderError::Fenced(self.fenced_by(stream)));
         }
-        let news = self.pullers.borrow().states.get(&stream) != Some(&state);
-        // No news may be some to the machine: it takes a stream that was opened again for one that runs.
+        let changed = self.pullers.borrow().states.get(&stream) != Some(&state);
+        // Tell the coordinator even if the state is unchanged, because it assumes that a reopened stream is running.
         let cause = match &state {
             StreamState::Stopped { cause } => Some(cause.clone()),
             _ => None,
@@ -250,10 +249,10 @@ impl LeaderTask {
         self.coordinator.handle_stream_stopped(stream, cause);
         self.pullers.send_if_modified(|pullers| {
             pullers.record_state(stream, &state, now);
-            if news {
+            if changed {
                 pullers.states.insert(stream, state);
             }
-            news
+            changed
         });
         if let Some(cause) = self.coordinator.must_stop(stream) {
             return Err(LeaderError::Refused(cause));
@@ -265,30 +264,30 @@ impl LeaderTask {
         })
     }
 
-    /// A puller takes a stream.
+    /// Gives a puller ownership of a stream.
     fn open_stream(&mut self, now: HybridTime, name: &str, request: OpenStreamRequest, reply: Reply<StreamOpened>) {
-        let OpenStreamRequest { puller, held, found } = request;
+        let OpenStreamRequest { puller, previous_epoch: held, existing_slot: found } = request;
         if let Err(error) = self.check_may_take(name, held, now) {
             reply.send(Err(error)).ok();
             return;
         }
-        if self.joins {
+        if self.accepts_new_streams {
             self.coordinator.handle_stream_joined(now, name);
         }
-        if let Err(error) = self.owns_slot(now, name, found) {
+        if let Err(error) = self.check_slot_owner(now, name, found) {
             reply.send(Err(error)).ok();
             return;
         }
         let promised = self.coordinator.handle_open_stream(now, name);
         if let Ok(promise) = &promised {
             let stream = promise.value.stream;
-            // One that has it opens it again at every attempt.
+            // The current owner reopens the stream at every retry, so log only the first time.
             if held.is_none() {
                 info!(stream = %name, %puller, epoch = %promise.value.puller, "a puller takes the stream");
             }
             self.pullers.send_modify(|pullers| {
-                pullers.heard.insert(stream, now);
-                pullers.answered.entry(stream).or_insert(now);
+                pullers.heartbeat_at.insert(stream, now);
+                pullers.responded_at.entry(stream).or_insert(now);
                 pullers.names.insert(stream, puller);
             });
         }
@@ -318,30 +317,30 @@ impl LeaderTask {
         }
     }
 
-    /// A stream leaves out changes of a table that its source cannot tell, because a copy brings them.
+    /// Handles a stream's request to omit changes that its source cannot send, because a copy will contain them.
     fn leave_out(&mut self, now: HybridTime, puller: PullerId, left_out: LeftOut, reply: Reply<()>) {
-        let LeftOut { table, end, asks, .. } = &left_out;
-        let promised = self.coordinator.handle_left_out(now, (puller.stream, puller.epoch), *end, table, *asks);
+        let LeftOut { table, end, requests_copy: asks, .. } = &left_out;
+        let promised = self.coordinator.handle_omitted_changes(now, (puller.stream, puller.epoch), *end, table, *asks);
         if promised.is_ok() && *asks {
             warn!(cause = %left_out.cause, "changes of a table are left out until its copy");
         }
         match promised {
-            Err(Refused::Damage(_)) => drop(reply.send(Err(LeaderError::Stop(left_out.cause)))),
+            Err(Refused::Inconsistent(_)) => drop(reply.send(Err(LeaderError::Stop(left_out.cause)))),
             promised => self.reply_when_durable(promised, reply, |()| ()),
         }
     }
 
-    /// Whether the slot that was found for a stream may be this log's. A stream that nobody has taken yet shows why not.
-    fn owns_slot(
+    /// Checks that the slot found for a stream may belong to this log. If not, the error becomes the stream's state, even if no puller has opened the stream yet.
+    fn check_slot_owner(
         &mut self,
         now: HybridTime,
         name: &str,
-        found: Result<Option<String>, Problem>,
+        existing_slot: Result<Option<String>, Problem>,
     ) -> Result<(), LeaderError> {
-        let (error, state) = match found {
+        let (error, state) = match existing_slot {
             Ok(None) => return Ok(()),
-            Ok(Some(found)) => {
-                let Err(Refused::ForeignSlot(slot)) = self.coordinator.owns_slot(name, &found) else { return Ok(()) };
+            Ok(Some(existing_slot)) => {
+                let Err(Refused::ForeignSlot(slot)) = self.coordinator.check_slot_owner(name, &existing_slot) else { return Ok(()) };
                 (LeaderError::Stop(slot.problem()), StreamState::Stopped { cause: slot.problem() })
             }
             Err(_) if self.coordinator.may_have_slot(name) => return Ok(()),
@@ -353,13 +352,13 @@ impl LeaderTask {
         Err(error)
     }
 
-    /// Whether a puller that had the stream under this epoch may take it again.
-    fn check_may_take(&self, name: &str, held: Option<Epoch>, now: HybridTime) -> Result<(), LeaderError> {
+    /// Checks whether a puller that owned the stream under this epoch may take it again.
+    fn check_may_take(&self, name: &str, previous_epoch: Option<Epoch>, now: HybridTime) -> Result<(), LeaderError> {
         let Some(record) = self.coordinator.state().stream_named(name) else { return Ok(()) };
         if let Some(cause) = self.coordinator.must_stop(record.stream) {
             return Err(LeaderError::Refused(cause));
         }
-        if held.is_some_and(|held| held < record.puller) && self.pullers.borrow().is_alive(record.stream, now) {
+        if previous_epoch.is_some_and(|held| held < record.puller) && self.pullers.borrow().is_alive(record.stream, now) {
             return Err(LeaderError::Fenced(self.fenced_by(record.stream)));
         }
         Ok(())
@@ -371,46 +370,46 @@ impl LeaderTask {
         format!("{puller} pulls stream {} now", self.coordinator.state().stream_name(stream))
     }
 
-    /// Shows readers how far they may read now.
+    /// Publishes the current read points, schemas and map to readers.
     fn publish_read_state(&mut self) {
         let (latest, safe) = (self.coordinator.latest(), self.coordinator.safe());
-        let reshaped = self.coordinator.take_reshaped();
+        let changed_schemas = self.coordinator.take_changed_schemas();
         let map = self.coordinator.map();
-        // Who reads a PostgreSQL replica's servers is served once those have taken the first cut.
-        if safe.is_some() && self.shown.borrow().safe.is_none() && !self.coordinator.is_read_directly() {
+        // Readers of a PostgreSQL replica are served only once its servers have applied the first cut.
+        if safe.is_some() && self.read_state.borrow().safe.is_none() && !self.coordinator.is_read_directly() {
             info!("ready: readers are served");
         }
-        self.shown.send_modify(|shown| {
-            (shown.latest, shown.safe) = (latest, safe);
-            if !reshaped.is_empty() {
-                Arc::make_mut(&mut shown.tables).take(reshaped);
+        self.read_state.send_modify(|state| {
+            (state.latest, state.safe) = (latest, safe);
+            if !changed_schemas.is_empty() {
+                Arc::make_mut(&mut state.tables).update(changed_schemas);
             }
-            if shown.map.version != map.version {
-                shown.map = Arc::new(map.clone());
+            if state.map.version != map.version {
+                state.map = Arc::new(map.clone());
             }
         });
     }
 
-    /// Gives an answer once the log is durable up to where it rests on.
+    /// Replies once the log is durable up to the position that the reply depends on.
     fn reply_when_durable<T: Send + 'static, U: Send + 'static>(
         &mut self,
         promised: Result<Promise<T>, Refused>,
         reply: Reply<U>,
-        answer: impl FnOnce(T) -> U + Send + 'static,
+        into_reply: impl FnOnce(T) -> U + Send + 'static,
     ) {
         match promised {
             Err(refused) => {
                 reply.send(Err(refused.into())).ok();
             }
-            Ok(Promise { after, value }) => self.when_durable(after, move || drop(reply.send(Ok(answer(value))))),
+            Ok(Promise { after, value }) => self.when_durable(after, move || drop(reply.send(Ok(into_reply(value))))),
         }
     }
 
-    pub(super) fn when_durable(&mut self, after: LogPosition, answer: impl FnOnce() + Send + 'static) {
+    pub(super) fn when_durable(&mut self, after: LogPosition, respond: impl FnOnce() + Send + 'static) {
         if after <= self.coordinator.durable() || planted(Bug::AnswerBeforeDurable) {
-            answer();
+            respond();
         } else {
-            self.waiting.entry(after).or_default().push(Box::new(answer));
+            self.waiting.entry(after).or_default().push(Box::new(respond));
         }
     }
 
@@ -422,28 +421,28 @@ impl LeaderTask {
                 let promised = self.coordinator.handle_notice(now, (puller.stream, puller.epoch), notice);
                 self.reply_when_durable(promised, reply, |noted| noted);
             }
-            LeaderCommand::GiveUp { transaction, reply } => {
-                let promise = self.coordinator.handle_give_up(now, &transaction);
+            LeaderCommand::Skip { transaction, reply } => {
+                let promise = self.coordinator.handle_skip(now, &transaction);
                 self.reply_when_durable(Ok(promise), reply, |given_up| given_up);
             }
             LeaderCommand::Refused { tablet, position, transaction, cause } => {
-                // At every attempt; who makes them has said it once, louder.
+                // This happens at every attempt. The executor has already logged it once, as a warning.
                 debug!(tablet = self.coordinator.map().name(tablet), %cause, "the replica tablet refuses a decision");
                 self.coordinator.handle_refused(tablet, position, transaction, cause);
             }
             LeaderCommand::Applied { tablet, applied } => self.coordinator.handle_applied(tablet, applied),
-            LeaderCommand::Prepared { tablet, release, through, reply } => {
+            LeaderCommand::Prepared { tablet, joint_commit: release, through, reply } => {
                 let promise = self.coordinator.handle_prepared(now, tablet, release, through);
                 self.reply_when_durable(Ok(promise), reply, |()| ());
             }
-            LeaderCommand::LastRelease { tablet, reply } => {
-                let promise = self.coordinator.last_release(tablet);
+            LeaderCommand::LastJointCommit { tablet, reply } => {
+                let promise = self.coordinator.last_joint_commit(tablet);
                 self.reply_when_durable(Ok(promise), reply, |last| last);
             }
             LeaderCommand::OpenStream { name, request, reply } => self.open_stream(now, &name, request, reply),
             LeaderCommand::Local(command) => self.handle_local(command),
-            LeaderCommand::Table { name, columns, spoken, reply } => {
-                if let Some(cause) = self.coordinator.is_in_local_schema(&name) {
+            LeaderCommand::Table { name, columns, relation_info: spoken, reply } => {
+                if let Some(cause) = self.coordinator.local_schema_conflict(&name) {
                     return drop(reply.send(Err(LeaderError::Refused(cause.into()))));
                 }
                 let promise = self.coordinator.handle_table(now, &name, columns, spoken);
@@ -464,8 +463,8 @@ impl LeaderTask {
                 }
                 self.reply_when_durable(promised, reply, |tables| tables);
             }
-            LeaderCommand::CopyBegun { puller: PullerId { stream, epoch }, tables, reply } => {
-                let promised = self.coordinator.handle_copy_begun(now, stream, epoch, &tables);
+            LeaderCommand::CopyStarted { puller: PullerId { stream, epoch }, tables, reply } => {
+                let promised = self.coordinator.handle_copy_started(now, stream, epoch, &tables);
                 self.reply_when_durable(promised, reply, |base| base);
             }
             LeaderCommand::Copied { puller: PullerId { stream, epoch }, copied, reply } => {
@@ -475,7 +474,7 @@ impl LeaderTask {
             }
             LeaderCommand::LeaveOut { puller, left_out, reply } => self.leave_out(now, puller, left_out, reply),
             LeaderCommand::LacksRow { stream, table, reply } => {
-                let promise = self.coordinator.handle_lacks_row(now, stream, table);
+                let promise = self.coordinator.handle_missing_row(now, stream, table);
                 self.reply_when_durable(Ok(promise), reply, |position| position);
             }
             LeaderCommand::Update(update) => {
@@ -483,7 +482,7 @@ impl LeaderTask {
                 self.when_durable(after, value);
             }
             LeaderCommand::Recopy { stream, table, reply } => {
-                // The machine takes a stream that is being opened again for one that runs.
+                // The coordinator assumes that a stream that is being reopened is running, so tell it which ones are stopped.
                 for (stream, state) in &self.pullers.borrow().states {
                     if let StreamState::Stopped { cause } = state {
                         self.coordinator.handle_stream_stopped(*stream, Some(cause.clone()));
@@ -503,12 +502,12 @@ impl LeaderTask {
             LeaderCommand::FenceResolved { stream, transactions, position } => {
                 self.coordinator.handle_fence_resolved(now, stream, transactions, position);
             }
-            LeaderCommand::Round { begun_after, positions } => {
+            LeaderCommand::Round { started_after: begun_after, positions } => {
                 self.coordinator.handle_round(now, begun_after, positions)
             }
-            LeaderCommand::Settle { reply } => self.settling.push(reply),
+            LeaderCommand::Flush { reply } => self.flush_waiters.push(reply),
             LeaderCommand::Query(query) => query(&self.coordinator, now),
-            LeaderCommand::KeepForgotten(keep) => self.coordinator.keep_forgotten(keep),
+            LeaderCommand::RetainFinished(keep) => self.coordinator.retain_evicted(keep),
             LeaderCommand::Stop => {}
         }
     }

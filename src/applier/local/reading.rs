@@ -1,11 +1,11 @@
-//! What a transaction reads.
+//! The reads of a local transaction.
 
-use super::reach::{Reach, patiently, tablet_error};
-use super::scan::{PageOf, RowScan};
+use super::context::{LocalContext, retry_tablet_call, tablet_error};
+use super::scan::{PageReader, RowScan};
 use super::table::AnyTable;
 use super::transaction::LocalTransaction;
 use crate::coordinator::ReadPoint;
-use crate::limits::{LOCAL_KEYS_AT_ONCE, READ_PATIENCE_MS, SCAN_PAGE_BYTES};
+use crate::limits::{LOCAL_KEYS_AT_ONCE, READ_RETRY_TIMEOUT_MS, SCAN_PAGE_BYTES};
 use crate::local::{LocalError, Lookup, Reason};
 use crate::planted::{Bug, planted};
 use crate::record::{Key, LogPosition, PackedRow, PackedRows, TableId};
@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 impl LocalTransaction {
-    /// The packed row of a key: see [`AnyTable::values`].
+    /// Returns the packed row of a key; see [`AnyTable::values`].
     ///
     /// # Errors
     /// The transaction has ended, or the row's tablet cannot serve its snapshot.
@@ -26,11 +26,11 @@ impl LocalTransaction {
         if let AnyTable::Local(_) = table {
             return Ok(self.rows_of(table.id(), &[&key.0], true).await?.pop().flatten());
         }
-        let place = self.reach.place_of(table.id(), &key.0)?;
+        let index = self.context.tablet_index(table.id(), &key.0)?;
         let read = |at| {
             let key = Some(key.clone());
             self.read_replicated(
-                place,
+                index,
                 ReadRequest { table: table.id(), at, key, after: None, history: false, max_bytes: 0 },
             )
         };
@@ -40,10 +40,7 @@ impl LocalTransaction {
         Ok(page.get(0).map(|found| found.row.into()))
     }
 
-    /// As [`Self::get`], with one call for each tablet of a table of one's own.
-    ///
-    /// # Errors
-    /// As [`Self::get`].
+    /// Like [`Self::get`] for several keys. For a local table it makes one call per tablet.
     pub async fn get_all(&self, table: &AnyTable, keys: &[Key]) -> Result<Vec<Option<ByteView>>, LocalError> {
         match table {
             AnyTable::Local(_) => {
@@ -53,73 +50,73 @@ impl LocalTransaction {
         }
     }
 
-    /// The rows of a table of one's own under these keys; without their cells unless `whole`.
+    /// Returns the rows of a local table with these keys. Their cells are included only if `with_cells` is set.
     pub(super) async fn rows_of(
         &self,
         table: TableId,
         keys: &[&[u8]],
-        whole: bool,
+        with_cells: bool,
     ) -> Result<Vec<Option<ByteView>>, LocalError> {
         self.check_open()?;
-        let (mut rows, mut stored, mut heard) = (vec![None; keys.len()], Vec::new(), LogPosition(0));
-        for (place, key) in keys.iter().enumerate() {
-            let own = self.progress.lock().writes.get(table, key).map(|own| Lookup::Known(own.shown().cloned()));
+        let (mut rows, mut stored, mut min_position) = (vec![None; keys.len()], Vec::new(), LogPosition(0));
+        for (index, key) in keys.iter().enumerate() {
+            let own = self.progress.lock().writes.get(table, key).map(|own| Lookup::Known(own.visible_row().cloned()));
             let own = own.filter(|_| !planted(Bug::OwnWritesUnseen));
-            match own.unwrap_or_else(|| self.reach.book.ledger().look_up(self.snapshot, table, key)) {
-                Lookup::Known(row) => rows[place] = row,
+            match own.unwrap_or_else(|| self.context.shared.lock_table().look_up(self.snapshot, table, key)) {
+                Lookup::Known(row) => rows[index] = row,
                 Lookup::Stored(position) => {
-                    heard = heard.max(position);
-                    stored.push((place, *key));
+                    min_position = min_position.max(position);
+                    stored.push((index, *key));
                 }
             }
         }
         let found =
-            |place: usize, version: PackedRow<'_>| rows[place] = (!version.row.is_empty()).then(|| version.row.into());
-        self.versions_of(table, stored, ReadPoint { position: heard, ..self.snapshot }, whole, found).await?;
+            |index: usize, version: PackedRow<'_>| rows[index] = (!version.row.is_empty()).then(|| version.row.into());
+        self.versions_of(table, stored, ReadPoint { position: min_position, ..self.snapshot }, with_cells, found).await?;
         Ok(rows)
     }
 
-    /// Hands the version that each of these keys shows at its tablet to `found`, with the key's number.
+    /// Reads each key's visible version from its tablet, and passes it to `found` with the key's index.
     pub(super) async fn versions_of(
         &self,
         table: TableId,
         keys: Vec<(usize, &[u8])>,
         at: ReadPoint,
-        whole: bool,
+        with_cells: bool,
         mut found: impl FnMut(usize, PackedRow<'_>),
     ) -> Result<(), LocalError> {
-        let routed = keys.into_iter().map(|(number, key)| Ok((self.reach.place_of(table, key)?, key, number)));
+        let routed = keys.into_iter().map(|(key_index, key)| Ok((self.context.tablet_index(table, key)?, key, key_index)));
         let mut routed = routed.collect::<Result<Vec<_>, LocalError>>()?;
         routed.sort_unstable();
         let runs: Vec<_> =
             routed.chunk_by(|one, other| one.0 == other.0).flat_map(|run| run.chunks(LOCAL_KEYS_AT_ONCE)).collect();
         let read = |run: &&[(usize, &[u8], usize)]| {
             let keys = run.iter().map(|(_, key, _)| Key(Bytes::copy_from_slice(key))).collect();
-            self.read_local(run[0].0, LocalRead { table, at, rows: LocalRows::Keys { keys, whole } })
+            self.read_local(run[0].0, LocalRead { table, at, rows: LocalRows::Keys { keys, with_rows: with_cells } })
         };
         let reads: Vec<_> = runs.iter().map(read).collect();
         for (run, page) in runs.into_iter().zip(try_join_all(reads).await?) {
             let mut versions = page.iter().peekable();
-            for (_, key, number) in run {
+            for (_, key, key_index) in run {
                 if let Some(version) = versions.next_if(|version| version.key == *key) {
-                    found(*number, version);
+                    found(*key_index, version);
                 }
             }
         }
         Ok(())
     }
 
-    /// The rows of a range, at most `limit`. Writes that follow the call are not seen.
+    /// Scans a range, returning at most `limit` rows. Writes made after this call are not visible to the scan.
     ///
     /// # Errors
-    /// The transaction has ended, or a replicated table is given bounds.
+    /// The transaction has ended, or bounds were given for a replicated table.
     pub fn scan(
         self: &Arc<Self>,
         table: &AnyTable,
         range: KeyRange,
         limit: Option<usize>,
     ) -> Result<RowScan, LocalError> {
-        let (transaction, id, tablets) = (Arc::clone(self), table.id(), self.reach.tablets.len());
+        let (transaction, id, tablets) = (Arc::clone(self), table.id(), self.context.tablets.len());
         if let AnyTable::Replicated(_) = table {
             if range != KeyRange::default() {
                 return Err(Reason::BadRequest.error(format!(
@@ -128,21 +125,21 @@ impl LocalTransaction {
                 )));
             }
             let table = table.clone();
-            let pages: PageOf = Arc::new(move |place, after| {
+            let pages: PageReader = Arc::new(move |index, after| {
                 let (transaction, table) = (Arc::clone(&transaction), table.clone());
-                async move { transaction.replicated_page(&table, place, after).await }.boxed()
+                async move { transaction.replicated_page(&table, index, after).await }.boxed()
             });
             return Ok(RowScan::new(pages, tablets, None, limit));
         }
         self.check_open()?;
         let own = self.progress.lock().writes.of(id).map(|writes| (Arc::clone(writes), range.clone()));
-        let at = ReadPoint { position: self.reach.book.ledger().scanned_from(self.snapshot, id), ..self.snapshot };
-        let pages: PageOf = Arc::new(move |place, after| {
+        let at = ReadPoint { position: self.context.shared.lock_table().scan_position(self.snapshot, id), ..self.snapshot };
+        let pages: PageReader = Arc::new(move |index, after| {
             let (range, max_rows) = (KeyRange { after, ..range.clone() }, limit.unwrap_or(usize::MAX));
             let read =
                 LocalRead { table: id, at, rows: LocalRows::Range { range, max_rows, max_bytes: SCAN_PAGE_BYTES } };
             let transaction = Arc::clone(&transaction);
-            async move { transaction.read_local(place, read).await }.boxed()
+            async move { transaction.read_local(index, read).await }.boxed()
         });
         Ok(RowScan::new(pages, tablets, own, limit))
     }
@@ -150,48 +147,47 @@ impl LocalTransaction {
     async fn replicated_page(
         &self,
         table: &AnyTable,
-        place: usize,
+        index: usize,
         after: Option<Key>,
     ) -> Result<PackedRows, LocalError> {
         let at = self.replicated_point(table).await?;
         let request =
             ReadRequest { table: table.id(), at, key: None, after, history: false, max_bytes: SCAN_PAGE_BYTES };
-        self.read_replicated(place, request).await
+        self.read_replicated(index, request).await
     }
 
-    /// Where replicated tables are read, if this one is whole there. The log cannot say so of a point before the table's last copy
-    /// was shown, so it is asked once.
+    /// Returns the read point for replicated tables, if this table is complete there. Each table is checked only once, because the log cannot confirm that for a point before the table's latest copy became visible.
     async fn replicated_point(&self, table: &AnyTable) -> Result<ReadPoint, LocalError> {
         let at = *self.fixed.get_or_try_init(|| self.first_point(table)).await?;
         if !self.progress.lock().readable.contains(&table.id()) {
-            self.reach.leader.check_readable(table.name(), at).await?;
+            self.context.leader.check_readable(table.name(), at).await?;
             self.progress.lock().readable.push(table.id());
         }
         Ok(at)
     }
 
-    /// The point of the transaction's begin, or a moment later: see [`crate::applier::leader::LeaderHandle::readable_point`].
+    /// Returns the read point from the transaction's start, or a slightly later one; see [`crate::applier::leader::LeaderHandle::readable_point`].
     async fn first_point(&self, table: &AnyTable) -> Result<ReadPoint, LocalError> {
-        let Reach { leader, reader, .. } = &*self.reach;
+        let LocalContext { leader, reader, .. } = &*self.context;
         let at = leader.readable_point(reader, table.name(), self.replicated.clone()?, self.is_at_safe).await?;
         self.progress.lock().readable.push(table.id());
         Ok(at)
     }
 
-    async fn read_replicated(&self, place: usize, request: ReadRequest) -> Result<PackedRows, LocalError> {
-        let tablet = &self.reach.tablets[place];
+    async fn read_replicated(&self, index: usize, request: ReadRequest) -> Result<PackedRows, LocalError> {
+        let tablet = &self.context.tablets[index];
         let page =
-            patiently(Duration::from_millis(READ_PATIENCE_MS), || tablet.leader.read_packed(request.clone())).await;
-        // The tablet may have passed over a write while this waited for it.
-        self.reach.reader.latest()?;
+            retry_tablet_call(Duration::from_millis(READ_RETRY_TIMEOUT_MS), || tablet.leader.read_packed(request.clone())).await;
+        // The tablet may have skipped a write while this read was waiting for it.
+        self.context.reader.latest()?;
         page.map_err(|error| tablet_error(tablet, &error))
     }
 
-    async fn read_local(&self, place: usize, request: LocalRead) -> Result<PackedRows, LocalError> {
-        let (tablet, patience) = (&self.reach.tablets[place], self.reach.book.settings.max_transaction_duration);
-        let page = patiently(patience, || tablet.leader.read_local(request.clone())).await;
+    async fn read_local(&self, index: usize, request: LocalRead) -> Result<PackedRows, LocalError> {
+        let (tablet, timeout) = (&self.context.tablets[index], self.context.shared.settings.max_transaction_duration);
+        let page = retry_tablet_call(timeout, || tablet.leader.read_local(request.clone())).await;
         page.map_err(|error| match tablet_error(tablet, &error) {
-            // Its snapshot is gone because it is.
+            // If the snapshot is gone because the transaction has ended, report that instead.
             error if error.reason == Reason::TimeNotKept => self.check_open().err().unwrap_or(error),
             error => match self.check_open() {
                 Ok(()) => error,

@@ -1,4 +1,4 @@
-//! The pages of all tablets and a transaction's own writes, merged in key order.
+//! Merges the pages of all tablets and a transaction's own writes in key order.
 
 use crate::limits::{SCAN_PAGE_BYTES, SCAN_THREADS};
 use crate::local::{LocalError, TableWrites};
@@ -13,22 +13,22 @@ use std::sync::Arc;
 
 type Page = BoxFuture<'static, Result<PackedRows, LocalError>>;
 
-/// Reads the page that follows a key at the tablet of a place.
-pub(super) type PageOf = Arc<dyn Fn(usize, Option<Key>) -> Page + Send + Sync>;
+/// Reads the page after a key from the tablet at an index.
+pub(super) type PageReader = Arc<dyn Fn(usize, Option<Key>) -> Page + Send + Sync>;
 
-/// One tablet's rows, or the transaction's own.
+/// A cursor over one tablet's rows, or over the transaction's own writes.
 struct Cursor {
-    page_of: PageOf,
-    place: usize,
+    read_page: PageReader,
+    index: usize,
     page: PackedRows,
     at: usize,
     next: Option<MaybeDone<Page>>,
 }
 
 impl Cursor {
-    fn new(page_of: PageOf, place: usize) -> Self {
-        let next = Some(maybe_done(page_of(place, None)));
-        Self { page_of, place, page: PackedRows::default(), at: 0, next }
+    fn new(read_page: PageReader, index: usize) -> Self {
+        let next = Some(maybe_done(read_page(index, None)));
+        Self { read_page, index, page: PackedRows::default(), at: 0, next }
     }
 
     #[inline]
@@ -36,74 +36,74 @@ impl Cursor {
         self.page.get(self.at)
     }
 
-    /// Sends the next page on its way.
-    async fn ask(&mut self) {
+    /// Starts the request for the next page.
+    async fn prefetch(&mut self) {
         if let Some(next) = &mut self.next {
             let _ = poll!(next);
         }
     }
 
-    /// Waits for the next page; the one after it is read meanwhile if it `reads_ahead`. Whether there was one.
-    async fn turn(&mut self, reads_ahead: bool) -> Result<bool, LocalError> {
+    /// Waits for the next page, and returns whether there was one. With `reads_ahead`, also requests the page after it.
+    async fn next_page(&mut self, reads_ahead: bool) -> Result<bool, LocalError> {
         let Some(mut next) = self.next.take() else { return Ok(false) };
         (&mut next).await;
         (self.page, self.at) = (Pin::new(&mut next).take_output().transpose()?.unwrap_or_default(), 0);
         let after = self.page.last().filter(|_| self.page.more).map(|last| Key(Bytes::copy_from_slice(last.key)));
-        self.next = after.map(|after| maybe_done((self.page_of)(self.place, Some(after))));
+        self.next = after.map(|after| maybe_done((self.read_page)(self.index, Some(after))));
         if reads_ahead {
-            self.ask().await;
+            self.prefetch().await;
         }
         Ok(!self.page.is_empty())
     }
 }
 
 pub struct RowScan {
-    /// The transaction's own writes come first: of two equal keys theirs counts.
+    /// The cursor over the transaction's own writes comes first, so it wins when two keys are equal.
     cursors: Vec<Cursor>,
     has_own: bool,
     /// The cursors that have a row, the smallest key last. `None` before the first page.
     order: Option<Vec<usize>>,
-    left: Option<usize>,
+    remaining: Option<usize>,
     is_ordered: bool,
 }
 
 impl RowScan {
     pub(super) fn new(
-        pages: PageOf,
+        pages: PageReader,
         tablets: usize,
         own: Option<(TableWrites, KeyRange)>,
         limit: Option<usize>,
     ) -> Self {
-        let own: Option<PageOf> = own
+        let own: Option<PageReader> = own
             .map(|(writes, range)| Arc::new(move |_, after| ready(Ok(own_page(&writes, &range, after))).boxed()) as _);
         let has_own = own.is_some();
         let cursors = own.map(|own| Cursor::new(own, 0)).into_iter();
-        let cursors = cursors.chain((0..tablets).map(|place| Cursor::new(Arc::clone(&pages), place))).collect();
-        Self { cursors, has_own, order: None, left: limit, is_ordered: tablets > 1 }
+        let cursors = cursors.chain((0..tablets).map(|index| Cursor::new(Arc::clone(&pages), index))).collect();
+        Self { cursors, has_own, order: None, remaining: limit, is_ordered: tablets > 1 }
     }
 
-    /// For a reader who needs no order: it saves the merging.
+    /// Skips the merge, for a reader that does not need key order.
     #[must_use]
     pub fn in_any_order(self) -> Self {
         Self { is_ordered: false, ..self }
     }
 
-    /// The next rows, at least one; `None` once all were given.
+    /// Returns the next rows, at least one, or `None` at the end.
     ///
     /// # Errors
-    /// A tablet cannot serve the snapshot. What was given before is then a part of the rows only.
+    /// A tablet cannot serve the snapshot. The rows returned so far are then incomplete.
     pub async fn next(&mut self) -> Result<Option<PackedRows>, LocalError> {
-        if self.is_ordered || self.has_own || self.left.is_some() {
+        if self.is_ordered || self.has_own || self.remaining.is_some() {
             return self.merged().await.map(|page| Some(page).filter(|page| !page.is_empty()));
         }
         while !self.cursors.is_empty() {
-            // The first few take turns, so that their tablets read side by side.
+            // Rotate through the first few cursors, so that their tablets read in parallel.
             let busy = self.cursors.len().min(SCAN_THREADS);
             self.cursors[..busy].rotate_left(1);
             for cursor in &mut self.cursors[..busy] {
-                cursor.ask().await;
+                cursor.prefetch().await;
             }
-            if self.cursors[0].turn(true).await? {
+            if self.cursors[0].next_page(true).await? {
                 return Ok(Some(std::mem::take(&mut self.cursors[0].page)));
             }
             self.cursors.remove(0);
@@ -117,18 +117,18 @@ impl RowScan {
             None => self.first_pages().await?,
         };
         let mut page = PackedRows::default();
-        // The transaction's own write that came last: a tablet's row of that key follows it at once.
+        // The key of the transaction's most recent own write. A tablet's row with that key comes right after it, and is skipped.
         let mut replaced = Vec::new();
         while let Some(&smallest) = order.last() {
             let cursor = &mut self.cursors[smallest];
             let Some(row) = cursor.row() else { break };
             if row.key != replaced {
-                if self.left == Some(0) || page.bytes() >= SCAN_PAGE_BYTES {
+                if self.remaining == Some(0) || page.bytes() >= SCAN_PAGE_BYTES {
                     break;
                 }
                 if !row.row.is_empty() {
                     page.push(row);
-                    self.left = self.left.map(|left| left - 1);
+                    self.remaining = self.remaining.map(|remaining| remaining - 1);
                 }
                 if self.has_own && smallest == 0 {
                     row.key.clone_into(&mut replaced);
@@ -136,7 +136,7 @@ impl RowScan {
             }
             cursor.at += 1;
             order.pop();
-            if cursor.row().is_some() || self.left != Some(0) && cursor.turn(self.left.is_none()).await? {
+            if cursor.row().is_some() || self.remaining != Some(0) && cursor.next_page(self.remaining.is_none()).await? {
                 self.enqueue(&mut order, smallest);
             }
         }
@@ -147,31 +147,31 @@ impl RowScan {
     async fn first_pages(&mut self) -> Result<Vec<usize>, LocalError> {
         let mut order = Vec::with_capacity(self.cursors.len());
         for cursor in &mut self.cursors {
-            cursor.ask().await;
+            cursor.prefetch().await;
         }
-        for place in 0..self.cursors.len() {
-            if self.cursors[place].turn(self.left.is_none()).await? {
-                self.enqueue(&mut order, place);
+        for index in 0..self.cursors.len() {
+            if self.cursors[index].next_page(self.remaining.is_none()).await? {
+                self.enqueue(&mut order, index);
             }
         }
         Ok(order)
     }
 
     #[inline]
-    fn enqueue(&self, order: &mut Vec<usize>, place: usize) {
-        let rank = |place: usize| (self.cursors[place].row().map(|row| row.key), place);
-        let own = rank(place);
-        order.insert(order.partition_point(|other| rank(*other) > own), place);
+    fn enqueue(&self, order: &mut Vec<usize>, index: usize) {
+        let rank = |index: usize| (self.cursors[index].row().map(|row| row.key), index);
+        let own = rank(index);
+        order.insert(order.partition_point(|other| rank(*other) > own), index);
     }
 }
 
-/// Deletes among them have no row.
+/// Returns a page of the transaction's own writes. A delete has an empty row.
 fn own_page(writes: &TableWrites, range: &KeyRange, after: Option<Key>) -> PackedRows {
     let from = after.as_ref().map_or(Bound::Included(&range.from.0[..]), |after| Bound::Excluded(&after.0[..]));
     let is_inside = |key: &[u8]| range.below.as_ref().is_none_or(|below| key < &below.0[..]);
     let mut page = PackedRows::default();
     for (key, write) in writes.range::<[u8], _>((from, Bound::Unbounded)).take_while(|(key, _)| is_inside(key)) {
-        page.push(PackedRow { key, row: write.shown().map_or(&[], |row| &row[..]), time: HybridTime::MAX });
+        page.push(PackedRow { key, row: write.visible_row().map_or(&[], |row| &row[..]), time: HybridTime::MAX });
         page.more = page.bytes() >= SCAN_PAGE_BYTES;
         if page.more {
             break;

@@ -1,6 +1,6 @@
-//! A table of either kind, and its rows in the shape of its newest columns.
+//! A local or replicated table, and the conversion of its rows to its newest columns.
 
-use crate::local::{LocalError, Reason, Shape, Values};
+use crate::local::{LocalError, Reason, LocalLayout, Values};
 use crate::record::{Column, Key, PackedCells, TableId, TableSchema};
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 #[derive(Clone, Debug)]
 pub enum AnyTable {
-    Local(Arc<Shape>),
-    /// Every version of its shape, at least one; the last is how it is now.
+    Local(Arc<LocalLayout>),
+    /// Every version of the table's schema, at least one. The last is the current one.
     Replicated(Arc<[TableSchema]>),
 }
 
@@ -21,7 +21,7 @@ impl AnyTable {
     #[must_use]
     pub fn id(&self) -> TableId {
         match self {
-            Self::Local(shape) => shape.id(),
+            Self::Local(layout) => layout.id(),
             Self::Replicated(versions) => versions.last().map(|schema| schema.table).unwrap_or_default(),
         }
     }
@@ -29,7 +29,7 @@ impl AnyTable {
     #[must_use]
     pub fn name(&self) -> &str {
         match self {
-            Self::Local(shape) => &shape.table.name,
+            Self::Local(layout) => &layout.table.name,
             Self::Replicated(versions) => versions.last().map_or("", |schema| &schema.name),
         }
     }
@@ -37,16 +37,16 @@ impl AnyTable {
     #[must_use]
     pub fn columns(&self) -> Vec<Column> {
         match self {
-            Self::Local(shape) => shape.table.schema().columns,
+            Self::Local(layout) => layout.table.schema().columns,
             Self::Replicated(versions) => versions.last().map(|schema| schema.columns.clone()).unwrap_or_default(),
         }
     }
 
     /// # Errors
-    /// A source brings it.
-    pub fn writable(&self) -> Result<&Arc<Shape>, LocalError> {
+    /// The table is replicated.
+    pub fn writable(&self) -> Result<&Arc<LocalLayout>, LocalError> {
         match self {
-            Self::Local(shape) => Ok(shape),
+            Self::Local(layout) => Ok(layout),
             Self::Replicated(_) => Err(Reason::Replicated.error(format!(
                 "{} is replicated, and only its source changes it: a change here would make the replica differ, and be overwritten; \
                  write at the source, or to a table of one's own",
@@ -56,10 +56,10 @@ impl AnyTable {
     }
 
     /// # Errors
-    /// These are not the values of the key's columns.
+    /// The values do not match the key's columns.
     pub fn key(&self, texts: &[Bytes]) -> Result<Key, LocalError> {
         let columns = match self {
-            Self::Local(shape) => return shape.key(texts),
+            Self::Local(layout) => return layout.key(texts),
             Self::Replicated(versions) => {
                 versions.last().iter().flat_map(|schema| &schema.columns).filter(|column| column.key).count()
             }
@@ -72,53 +72,53 @@ impl AnyTable {
         Ok(Key::from_columns(texts.iter().map(|text| &text[..])))
     }
 
-    /// The cells of a packed row. A column that it was written without is NULL, and one that is gone is left out.
+    /// Returns the cells of a packed row. A column added since the row was written is NULL, and a dropped one is omitted.
     #[inline]
     #[must_use]
     pub fn cells<'a>(&self, row: &'a [u8]) -> SmallVec<[Option<&'a [u8]>; 16]> {
         let cells = PackedCells::of(row);
         match self {
-            Self::Replicated(versions) => reshaped(cells, versions, versions.last()),
+            Self::Replicated(versions) => convert_cells(cells, versions, versions.last()),
             Self::Local(_) => cells.collect(),
         }
     }
 
-    /// Hands the cells at these places, which rise, to `with`, each with its number among them.
+    /// Passes the cells at these ascending column indexes to `with`, each with its position in `indexes`.
     #[inline]
-    pub fn pick<'a>(&self, row: &'a [u8], places: &[usize], mut with: impl FnMut(usize, Option<&'a [u8]>)) {
+    pub fn pick<'a>(&self, row: &'a [u8], indexes: &[usize], mut with: impl FnMut(usize, Option<&'a [u8]>)) {
         let mut cells = PackedCells::of(row);
         if matches!(self, Self::Replicated(versions) if versions.last().is_some_and(|now| now.version != cells.schema_version))
         {
             let cells = self.cells(row);
-            return places
+            return indexes
                 .iter()
                 .enumerate()
-                .for_each(|(number, place)| with(number, cells.get(*place).copied().flatten()));
+                .for_each(|(position, index)| with(position, cells.get(*index).copied().flatten()));
         }
         let mut next = 0;
-        for (number, place) in places.iter().enumerate() {
-            with(number, cells.nth(place - next).flatten());
-            next = place + 1;
+        for (position, index) in indexes.iter().enumerate() {
+            with(position, cells.nth(index - next).flatten());
+            next = index + 1;
         }
     }
 
-    /// As [`Self::cells`].
+    /// Like [`Self::cells`], but returns owned values.
     #[must_use]
     pub fn values(&self, row: &[u8]) -> Values {
         self.cells(row).into_iter().map(|cell| cell.map(Bytes::copy_from_slice)).collect()
     }
 }
 
-/// The cells in the shape that is `wanted`, by the names of the columns.
+/// Converts cells to the `target` schema, matching columns by name.
 #[inline]
-pub(super) fn reshaped<'a>(
+pub(super) fn convert_cells<'a>(
     cells: PackedCells<'a>,
     versions: &[TableSchema],
-    wanted: Option<&TableSchema>,
+    target: Option<&TableSchema>,
 ) -> SmallVec<[Option<&'a [u8]>; 16]> {
     let (version, cells) = (cells.schema_version, cells.collect::<SmallVec<[_; 16]>>());
-    let Some(wanted) = wanted.filter(|wanted| wanted.version != version) else { return cells };
-    let written = versions.iter().find(|shape| shape.version == version).unwrap_or(wanted);
-    let place = |column: &Column| written.columns.iter().position(|written| written.name == column.name);
-    wanted.columns.iter().map(|column| *cells.get(place(column)?)?).collect()
+    let Some(target) = target.filter(|wanted| wanted.version != version) else { return cells };
+    let written = versions.iter().find(|schema| schema.version == version).unwrap_or(target);
+    let index = |column: &Column| written.columns.iter().position(|written| written.name == column.name);
+    target.columns.iter().map(|column| *cells.get(index(column)?)?).collect()
 }

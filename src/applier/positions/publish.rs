@@ -1,11 +1,11 @@
-//! Writes the source servers' positions to a replica that is read directly: at once while a reader waits, else seldom.
+//! Writes the source servers' positions to a replica that clients read directly: immediately while a reader is waiting, otherwise rarely.
 
-use super::look;
+use super::poll_positions;
 use crate::applier::leader::LeaderHandle;
 use crate::applier::pull::StreamContext;
 use crate::coordinator::{ReadPoint, SourcePositions};
 use crate::limits::{
-    POSITIONS_FLUSH_AFTER, POSITIONS_IDLE_EVERY, POSITIONS_LOOK_EVERY, POSITIONS_QUEUED_MAX, POSITIONS_WRITE_EVERY,
+    POSITIONS_FLUSH_AFTER, POSITIONS_IDLE_EVERY, POSITIONS_POLL_INTERVAL, POSITIONS_QUEUED_MAX, POSITIONS_WRITE_EVERY,
 };
 use crate::source::wal::Wal;
 use crate::tablet::TabletLeader;
@@ -26,13 +26,13 @@ pub(in crate::applier) async fn publish(
 ) {
     let awaited = watch::Sender::new(false);
     let write = async {
-        let mut said = String::new();
+        let mut last_logged = String::new();
         while let Some(opened) = tablet.position_table().await {
             let Err(cause) = async { keep_current(&mut *opened?, &leader, &awaited).await }.await;
             awaited.send_replace(false);
-            if cause != said {
+            if cause != last_logged {
                 warn!(cause, "untorn.wait_for gets no new positions; trying again");
-                said = cause;
+                last_logged = cause;
             }
             sleep(POSITIONS_WRITE_EVERY).await;
         }
@@ -41,7 +41,7 @@ pub(in crate::applier) async fn publish(
     let flushes = join_all(wals.map(|wal| flush_while_awaited(wal, awaited.subscribe())));
     tokio::select! {
         biased;
-        // At once, if no source has a WAL.
+        // Completes immediately if no source has a WAL.
         _ = flushes => {}
         () = write => {}
     }
@@ -52,31 +52,31 @@ async fn keep_current(
     leader: &LeaderHandle,
     awaited: &watch::Sender<bool>,
 ) -> Result<Infallible, String> {
-    // Positions whose rows the replica does not show yet, oldest first.
+    // Positions whose rows are not visible on the replica yet, oldest first.
     let mut queue: VecDeque<(ReadPoint, SourcePositions)> = VecDeque::new();
     let mut newest: Option<(ReadPoint, SourcePositions)> = None;
-    let (mut due, mut brisk_until) = (Instant::now(), Instant::now());
+    let (mut due, mut poll_fast_until) = (Instant::now(), Instant::now());
     loop {
-        let (is_awaited, now) = (table.is_awaited().await?, Instant::now());
+        let (is_awaited, now) = (table.has_waiters().await?, Instant::now());
         awaited.send_if_modified(|was| std::mem::replace(was, is_awaited) != is_awaited);
         if is_awaited {
-            brisk_until = now + POSITIONS_WRITE_EVERY;
+            poll_fast_until = now + POSITIONS_WRITE_EVERY;
         }
-        let mut pause = if now < brisk_until { POSITIONS_LOOK_EVERY } else { POSITIONS_IDLE_EVERY };
+        let mut pause = if now < poll_fast_until { POSITIONS_POLL_INTERVAL } else { POSITIONS_IDLE_EVERY };
         if is_awaited || now >= due {
-            let (seen, rest) = look(leader).await?;
-            (due, pause) = (now + POSITIONS_WRITE_EVERY, pause.max(rest));
-            // Unasked, only after a decision: each write moves the WAL of a source that shares the replica's server.
-            let is_news = |seen: &(ReadPoint, SourcePositions)| {
-                newest.as_ref().is_none_or(|newest| newest.0 != seen.0 || is_awaited && newest.1 != seen.1)
+            let (polled, min_pause) = poll_positions(leader).await?;
+            (due, pause) = (now + POSITIONS_WRITE_EVERY, pause.max(min_pause));
+            // If no reader is waiting, write only after a decision. Each write advances the WAL of a source that shares the replica's server.
+            let has_changed = |polled: &(ReadPoint, SourcePositions)| {
+                newest.as_ref().is_none_or(|newest| newest.0 != polled.0 || is_awaited && newest.1 != polled.1)
             };
-            if let Some(seen) = seen.filter(is_news) {
+            if let Some(polled) = polled.filter(has_changed) {
                 queue.truncate(POSITIONS_QUEUED_MAX - 1);
-                queue.push_back(newest.insert(seen).clone());
+                queue.push_back(newest.insert(polled).clone());
             }
         }
-        let shown = table.shown();
-        let ready = queue.drain(..queue.partition_point(|(point, _)| point.position <= shown)).next_back();
+        let visible = table.visible_position();
+        let ready = queue.drain(..queue.partition_point(|(point, _)| point.position <= visible)).next_back();
         if let Some((_, positions)) = ready {
             table.write(&positions).await?;
         }
@@ -84,12 +84,12 @@ async fn keep_current(
     }
 }
 
-/// A reader may wait for a position that its server has not flushed. Which one is not known here.
+/// Flushes the source's WAL while readers keep waiting. A reader may be waiting for a position that its server has not flushed, and the position is not known here.
 async fn flush_while_awaited(wal: &dyn Wal, mut awaited: watch::Receiver<bool>) {
     while awaited.wait_for(|awaited| *awaited).await.is_ok() {
-        let lasts = tokio::time::timeout(POSITIONS_FLUSH_AFTER, awaited.changed()).await.is_err();
-        if lasts && wal.flush().await.is_err() {
-            // The stream says what ails the server.
+        let still_waiting = tokio::time::timeout(POSITIONS_FLUSH_AFTER, awaited.changed()).await.is_err();
+        if still_waiting && wal.flush().await.is_err() {
+            // The stream reports the server's problem.
             sleep(POSITIONS_WRITE_EVERY).await;
         }
     }

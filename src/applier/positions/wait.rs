@@ -1,33 +1,33 @@
-//! Waits for a position on behalf of a reader who asks the daemon.
+//! Waits for a source position on behalf of a reader that asks the daemon.
 
-use super::look;
+use super::poll_positions;
 use crate::applier::Inspector;
 use crate::applier::inspector::LeaderView;
 use crate::applier::pull::StreamContext;
-use crate::limits::{POSITIONS_FLUSH_AFTER, POSITIONS_LOOK_EVERY, POSITIONS_WRITE_EVERY};
+use crate::limits::{POSITIONS_FLUSH_AFTER, POSITIONS_POLL_INTERVAL, POSITIONS_WRITE_EVERY};
 use crate::source::postgres::decoding::frame::lsn;
 use crate::source::wal::Wal;
 use std::sync::Arc;
 use tokio::time::{Instant, sleep, sleep_until};
 
 impl Inspector {
-    /// Waits until reads at `safe` and `latest` see every commit of a server up to a position. The only server needs no name.
+    /// Waits until reads at `safe` and `latest` see every commit of a server up to a position. The name may be empty if there is only one server.
     ///
     /// # Errors
-    /// No such server, a position that it has not written, or the deadline.
+    /// The server does not exist or has not written that position, or the deadline has passed.
     pub async fn wait_for(&self, server: &str, position: u64, deadline: Instant) -> Result<(), String> {
         let view = self.local_leader.as_ref().ok_or("another process leads; ask that one")?;
         let StreamContext { name, source, .. } = &*self.named(server)?;
         let wal = source.wal().ok_or_else(|| format!("{name} is no PostgreSQL server, and has no WAL positions"))?;
-        let asked = lsn(position);
+        let requested = lsn(position);
         tokio::select! {
             biased;
-            shown = until_shown(view, name, position) => shown,
-            end = ends_below(wal, position) => {
-                Err(format!("the WAL of {name} ends at {}, before {asked}; name the server that the position is from", lsn(end)))
+            result = until_visible(view, name, position) => result,
+            end = wal_ends_before(wal, position) => {
+                Err(format!("the WAL of {name} ends at {}, before {requested}; name the server that the position is from", lsn(end)))
             }
             () = sleep_until(deadline) => {
-                Err(format!("the replica did not reach {asked} of {name} in time; see untorn status, or raise --timeout"))
+                Err(format!("the replica did not reach {requested} of {name} in time; see untorn status, or raise --timeout"))
             }
         }
     }
@@ -46,32 +46,32 @@ impl Inspector {
     }
 }
 
-async fn until_shown(view: &LeaderView, name: &str, position: u64) -> Result<(), String> {
-    let began = Instant::now();
+async fn until_visible(view: &LeaderView, name: &str, position: u64) -> Result<(), String> {
+    let started_at = Instant::now();
     let point = loop {
-        match look(&view.leader).await? {
-            (Some((point, shown)), _) if shown.get(name) >= Some(&position) => break point,
-            // Many readers may wait through an outage.
-            (_, pause) => sleep(pause + (began.elapsed() / 20).min(POSITIONS_WRITE_EVERY)).await,
+        match poll_positions(&view.leader).await? {
+            (Some((point, visible)), _) if visible.get(name) >= Some(&position) => break point,
+            // Back off, because many readers may be waiting during an outage.
+            (_, pause) => sleep(pause + (started_at.elapsed() / 20).min(POSITIONS_WRITE_EVERY)).await,
         }
     };
     let tablets = view.reader.tablets.named();
     while !(view.reader.safe().is_ok_and(|safe| safe.time >= point.time)
-        && tablets.iter().all(|tablet| tablet.leader.shows(point.position)))
+        && tablets.iter().all(|tablet| tablet.leader.is_visible_through(point.position)))
     {
-        sleep(POSITIONS_LOOK_EVERY).await;
+        sleep(POSITIONS_POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-/// Has the server flush its WAL if the wait lasts. Returns only if the WAL ends below the position, with its end.
-async fn ends_below(wal: &dyn Wal, position: u64) -> u64 {
+/// Makes the server flush its WAL if the wait takes long. Returns the end of the WAL if that is before the position, and otherwise never returns.
+async fn wal_ends_before(wal: &dyn Wal, position: u64) -> u64 {
     loop {
         sleep(POSITIONS_FLUSH_AFTER).await;
         match wal.flush().await {
             Ok(end) if end < position => return end,
             Ok(_) => return std::future::pending().await,
-            // The stream says what ails the server.
+            // The stream reports the server's problem.
             Err(_) => sleep(POSITIONS_WRITE_EVERY).await,
         }
     }

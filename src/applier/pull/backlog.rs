@@ -1,15 +1,12 @@
-//! How far pulling may run ahead of the replica tablets.
+//! Limits how far pulling may run ahead of the replica tablets.
 //!
-//! What is pulled much earlier than it is applied is written to table files and read again, and takes the processor from
-//! the tablets meanwhile: a backlog would drain later for it. So streams go slowly while a tablet that takes decisions
-//! has many before it. One that takes none, because it is away or refuses, holds up nobody: its part costs disk, and the
-//! source need not keep its WAL.
+//! Records that are pulled long before they are applied are written to table files and read back, which takes CPU time from the tablets and makes a backlog drain later. So streams are throttled while a working tablet has many decisions queued. A tablet that is unreachable or refuses decisions throttles nothing: its records take disk space, and the source need not retain its WAL.
 
 use crate::applier::tablets::ApplyQueue;
 use crate::limits::DECISIONS_AHEAD;
 use std::sync::Arc;
 
-/// The queues of the replica tablets, for a puller. None where another process leads.
+/// A puller's view of the replica tablets' queues. Empty if another process leads.
 pub(crate) struct ApplyBacklog(Vec<Arc<ApplyQueue>>);
 
 impl ApplyBacklog {
@@ -17,19 +14,19 @@ impl ApplyBacklog {
         Arc::new(Self(queues.to_vec()))
     }
 
-    /// Whether a tablet has so many decisions before it that streams are to go slowly.
+    /// Whether a tablet has so many decisions queued that streams must be throttled.
     pub(crate) fn is_long(&self) -> bool {
-        self.far().is_some()
+        self.long_queue().is_some()
     }
 
-    /// Waits until such a tablet has come nearer.
+    /// Waits until that tablet's queue is back within the limit.
     pub(crate) async fn shortened(&self) {
-        if let Some(queue) = self.far() {
-            queue.wait_for_unheard(DECISIONS_AHEAD).await;
+        if let Some(queue) = self.long_queue() {
+            queue.wait_for_undelivered(DECISIONS_AHEAD).await;
         }
     }
 
-    fn far(&self) -> Option<&ApplyQueue> {
-        self.0.iter().map(Arc::as_ref).find(|queue| queue.unheard() > DECISIONS_AHEAD)
+    fn long_queue(&self) -> Option<&ApplyQueue> {
+        self.0.iter().map(Arc::as_ref).find(|queue| queue.undelivered() > DECISIONS_AHEAD)
     }
 }

@@ -17,12 +17,12 @@ impl SharedBudget {
         Self { budget: Mutex::new(Budget::new(total, streams)), total, freed: Notify::new() }
     }
 
-    /// There is a stream at this place.
+    /// Registers a stream at this index.
     pub(crate) fn admit(&self, stream: usize) {
         self.budget.lock().admit(stream);
     }
 
-    /// Bytes in use, and how many there are.
+    /// Returns the bytes in use and the total.
     pub(crate) fn in_use(&self) -> (usize, usize) {
         (self.budget.lock().in_use(), self.total)
     }
@@ -33,24 +33,24 @@ impl SharedBudget {
     }
 
     /// Bytes that one stream has in use.
-    pub(crate) fn held_by(&self, stream: usize) -> usize {
-        self.budget.lock().held_by(stream)
+    pub(crate) fn used_by(&self, stream: usize) -> usize {
+        self.budget.lock().used_by(stream)
     }
 
     pub(crate) fn may_pull(&self, stream: usize) -> bool {
         self.budget.lock().may_pull(stream)
     }
 
-    pub(crate) fn take(&self, stream: usize, bytes: usize) {
-        self.budget.lock().take(stream, bytes);
+    pub(crate) fn acquire(&self, stream: usize, bytes: usize) {
+        self.budget.lock().acquire(stream, bytes);
     }
 
-    pub(crate) fn give_back(&self, stream: usize, bytes: usize) {
-        self.budget.lock().give_back(stream, bytes);
+    pub(crate) fn release(&self, stream: usize, bytes: usize) {
+        self.budget.lock().release(stream, bytes);
         self.freed.notify_waiters();
     }
 
-    /// Ends when somebody gives bytes back after this call.
+    /// Completes when any stream releases bytes after this call.
     pub(crate) fn freed(&self) -> Notified<'_> {
         self.freed.notified()
     }

@@ -1,14 +1,14 @@
-//! The catalog of tables that a stream asks: the transaction leader's.
+//! The table catalog that a stream queries, which is the transaction leader's.
 
 use crate::applier::leader::{LeaderError, LeftOut, PullerId, TransactionLeader};
-use crate::coordinator::Spoken;
+use crate::coordinator::RelationInfo;
 use crate::problem::Problem;
 use crate::record::{Column, OpId, TableSchema};
 use crate::source::{Catalog, SourceError};
 use async_trait::async_trait;
 use std::sync::Arc;
 
-/// The catalog of the leader, for one stream.
+/// The leader's catalog, as seen by one stream.
 pub(crate) struct LeaderCatalog {
     pub(crate) leader: Arc<dyn TransactionLeader>,
     pub(crate) puller: PullerId,
@@ -20,9 +20,9 @@ impl Catalog for LeaderCatalog {
         &self,
         name: &str,
         columns: Vec<Column>,
-        spoken: Option<Spoken>,
+        relation_info: Option<RelationInfo>,
     ) -> Result<TableSchema, SourceError> {
-        self.leader.table(self.puller.stream, name, columns, spoken).await.map_err(|error| match error {
+        self.leader.table(self.puller.stream, name, columns, relation_info).await.map_err(|error| match error {
             LeaderError::Stop(cause) => SourceError::Stop(cause),
             other => SourceError::Retry(other.to_string().into()),
         })
@@ -32,9 +32,9 @@ impl Catalog for LeaderCatalog {
         &self,
         table: &str,
         end: Option<OpId>,
-        (cause, asks): (&Problem, bool),
+        (cause, requests_copy): (&Problem, bool),
     ) -> Result<(), SourceError> {
-        let left_out = LeftOut { table: table.to_owned(), end, cause: cause.clone(), asks };
+        let left_out = LeftOut { table: table.to_owned(), end, cause: cause.clone(), requests_copy };
         self.leader.leave_out(self.puller, left_out).await.map_err(|error| match error {
             LeaderError::Stop(cause) => SourceError::Stop(cause),
             other => SourceError::Retry(other.to_string().into()),

@@ -1,8 +1,8 @@
-//! What the applier's tasks share of one stream.
+//! The per-stream state that the applier's tasks share.
 
 use super::progress::{CopyProgress, CopyProgressGuard, StreamProgress};
 use crate::applier::leader::{Directives, LeaderError, StreamOpened, StreamState};
-use crate::coordinator::{StreamPhase, Terms};
+use crate::coordinator::{StreamPhase, StreamTerms};
 use crate::record::{Epoch, HybridTime, OpId, SourceTabletId, SourceTransactionId};
 use crate::source::{Source, SourceSnapshot};
 use parking_lot::{Mutex, MutexGuard};
@@ -11,30 +11,30 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::{Notify, watch};
 
-/// One stream: of the configuration, or adopted.
+/// The shared state of one stream, configured or adopted.
 pub(crate) struct StreamContext {
     pub(crate) name: String,
     pub(crate) source: Arc<dyn Source>,
     progress: Mutex<StreamProgress>,
     not_running: Mutex<Vec<(OpId, Vec<SourceTransactionId>)>>,
     reply: Mutex<LeaderReply>,
-    /// What the leader said last of a CDC service's stream.
-    pub(crate) terms: watch::Sender<Terms>,
-    /// Why the source did not answer a question the last time.
-    unanswered: Mutex<BTreeMap<&'static str, String>>,
+    /// The leader's latest terms for a CDC service's stream.
+    pub(crate) terms: watch::Sender<StreamTerms>,
+    /// For each kind of query to the source, why it failed the last time.
+    query_errors: Mutex<BTreeMap<&'static str, String>>,
     opened: Mutex<Option<Arc<StreamOpened>>>,
-    /// A new slot's snapshot, on its way from the puller to the copier, and the base of its rows.
+    /// A new slot's snapshot and the base time of its rows, passed from the puller to the copier.
     snapshot: Mutex<Option<(HybridTime, Box<dyn SourceSnapshot>)>>,
-    /// There may be something to copy.
+    /// Signals that there may be something to copy.
     to_copy: Notify,
     wake: Notify,
-    again: Notify,
+    retry: Notify,
     pulled: AtomicBool,
-    /// Another process' puller has the stream.
+    /// Whether another process's puller owns the stream.
     elsewhere: AtomicBool,
 }
 
-/// What the transaction leader told this process' puller last.
+/// The transaction leader's latest directives for this process's puller.
 #[derive(Default)]
 struct LeaderReply {
     pause_for: Option<String>,
@@ -45,7 +45,7 @@ struct LeaderReply {
 
 impl StreamContext {
     pub(crate) fn new(source: Arc<dyn Source>) -> Self {
-        crate::metrics::begin_stream(source.name());
+        crate::metrics::init_stream(source.name());
         Self {
             name: source.name().to_owned(),
             source,
@@ -53,12 +53,12 @@ impl StreamContext {
             not_running: Mutex::default(),
             reply: Mutex::default(),
             terms: watch::Sender::default(),
-            unanswered: Mutex::default(),
+            query_errors: Mutex::default(),
             opened: Mutex::default(),
             snapshot: Mutex::default(),
             to_copy: Notify::new(),
             wake: Notify::new(),
-            again: Notify::new(),
+            retry: Notify::new(),
             pulled: AtomicBool::new(false),
             elsewhere: AtomicBool::new(false),
         }
@@ -69,20 +69,20 @@ impl StreamContext {
         StreamProgress { state: self.unless_silent(progress.state), ..progress }
     }
 
-    pub(crate) fn update_progress(&self, note: impl FnOnce(&mut StreamProgress)) {
-        note(&mut self.progress.lock());
+    pub(crate) fn update_progress(&self, update: impl FnOnce(&mut StreamProgress)) {
+        update(&mut self.progress.lock());
     }
 
     pub(crate) fn note_publication_read(&self, at: HybridTime) {
         self.update_progress(|progress| (progress.publication_read_at, progress.publication_error) = (Some(at), None));
     }
 
-    /// The copies on their way, to be looked at or changed.
+    /// Locks the progress of the running copies for reading or updating.
     pub(crate) fn copy_progress(&self) -> CopyProgressGuard<'_> {
         CopyProgressGuard(self.progress.lock())
     }
 
-    /// This process' puller has the stream.
+    /// Records that this process's puller owns the stream.
     pub(crate) fn set_opened(&self, opened: Arc<StreamOpened>) {
         self.elsewhere.store(false, Ordering::Release);
         self.terms.send_replace(opened.resume.terms.clone());
@@ -90,45 +90,44 @@ impl StreamContext {
         self.to_copy.notify_one();
     }
 
-    /// As what this process' puller has the stream, or had it last.
+    /// Returns the leader's response from when this process's puller last opened the stream.
     pub(crate) fn opened(&self) -> Option<Arc<StreamOpened>> {
         self.opened.lock().clone()
     }
 
-    /// Hands a new slot's snapshot to the copier.
-    pub(crate) fn hand_over(&self, base: HybridTime, snapshot: Box<dyn SourceSnapshot>) {
+    /// Passes a new slot's snapshot to the copier.
+    pub(crate) fn put_snapshot(&self, base: HybridTime, snapshot: Box<dyn SourceSnapshot>) {
         *self.snapshot.lock() = Some((base, snapshot));
         self.to_copy.notify_one();
     }
 
-    /// What [`StreamContext::hand_over`] was given.
+    /// Takes the snapshot from [`StreamContext::put_snapshot`].
     pub(crate) fn take_snapshot(&self) -> Option<(HybridTime, Box<dyn SourceSnapshot>)> {
         self.snapshot.lock().take()
     }
 
-    /// Waits until the stream is open, or a snapshot was handed over: whichever comes second lets the copy begin.
+    /// Waits until the stream is opened or a snapshot is passed. The copy can start after whichever happens second.
     pub(crate) async fn copy_requested(&self) {
         self.to_copy.notified().await;
     }
 
-    /// What this process' puller does.
+    /// Records the state of this process's puller.
     pub(crate) fn report_state(&self, state: StreamState) {
         self.update_progress(|progress| progress.state = state);
     }
 
-    /// This process' puller has the stream no longer.
+    /// Records that this process's puller no longer owns the stream.
     pub(crate) fn clear_opened(&self) {
         *self.opened.lock() = None;
     }
 
-    /// The leader says that another process' puller has the stream: what is copied here is of no use to anybody, and its snapshot
-    /// holds back VACUUM at the source.
+    /// Records that another process's puller owns the stream, and drops the pending snapshot. A copy made here would be useless, and the snapshot holds back VACUUM at the source.
     pub(crate) fn set_elsewhere(&self) {
         self.elsewhere.store(true, Ordering::Release);
         drop(self.take_snapshot());
     }
 
-    /// Whether another process' puller has the stream, as far as is known.
+    /// Whether another process's puller is known to own the stream.
     pub(crate) fn is_elsewhere(&self) -> bool {
         self.elsewhere.load(Ordering::Acquire)
     }
@@ -137,37 +136,37 @@ impl StreamContext {
         self.reply.lock()
     }
 
-    /// A session begins: nothing was told yet, and what is still answered to the one before counts no more.
-    pub(crate) fn begin(&self) {
+    /// Starts a session: clears the leader's directives, and makes late replies to the previous session obsolete.
+    pub(crate) fn begin_session(&self) {
         self.clear_opened();
         *self.reply() = LeaderReply::default();
     }
 
-    /// The leader answered the puller's word.
-    pub(crate) fn on_reply(&self, puller: (SourceTabletId, Epoch), answer: Result<Directives, LeaderError>) {
-        let current = self.last_state().is_some_and(|(stream, epoch, _)| (stream, epoch) == puller);
+    /// Handles the leader's reply to a heartbeat.
+    pub(crate) fn on_reply(&self, puller: (SourceTabletId, Epoch), result: Result<Directives, LeaderError>) {
+        let is_current = self.last_state().is_some_and(|(stream, epoch, _)| (stream, epoch) == puller);
         let mut reply = self.reply();
-        match answer {
+        match result {
             Ok(Directives { pause_for, check_running, terms }) => {
-                if current {
-                    self.take_terms(terms);
+                if is_current {
+                    self.update_terms(terms);
                 }
                 reply.pause_for = pause_for;
                 reply.to_check.extend(check_running);
             }
-            Err(error @ (LeaderError::Stop(_) | LeaderError::Refused(_) | LeaderError::Fenced(_))) if current => {
+            Err(error @ (LeaderError::Stop(_) | LeaderError::Refused(_) | LeaderError::Fenced(_))) if is_current => {
                 reply.end = Some(error);
             }
-            // Whoever could not be told is told the next time.
+            // A failed heartbeat is made up for by the next one.
             Err(_) => {}
         }
         drop(reply);
         self.wake.notify_one();
     }
 
-    fn take_terms(&self, terms: Terms) {
+    fn update_terms(&self, terms: StreamTerms) {
         if terms.phase == StreamPhase::Replaced {
-            self.again.notify_waiters();
+            self.retry.notify_waiters();
         }
         let to_copy = terms.to_copy;
         if self.terms.send_replace(terms).to_copy != to_copy {
@@ -175,40 +174,40 @@ impl StreamContext {
         }
     }
 
-    /// Waits until the leader has said such terms.
-    pub(crate) async fn until(&self, are_such: impl FnMut(&Terms) -> bool) {
-        self.terms.subscribe().wait_for(are_such).await.ok();
+    /// Waits until the leader's terms satisfy the condition.
+    pub(crate) async fn until(&self, condition: impl FnMut(&StreamTerms) -> bool) {
+        self.terms.subscribe().wait_for(condition).await.ok();
     }
 
-    /// A stream whose server does not answer is open, and does not run.
+    /// Turns `Running` into `Waiting` if the stream is open but its server does not respond.
     pub(crate) fn unless_silent(&self, state: StreamState) -> StreamState {
-        let silence = self.source.silence().filter(|_| state == StreamState::Running);
+        let silence = self.source.stall_reason().filter(|_| state == StreamState::Running);
         silence.map_or(state, |cause| StreamState::Waiting { cause })
     }
 
-    /// What the stream is to pause for.
+    /// Returns the tablet or stream that this stream must pause for.
     pub(crate) fn pause_for(&self) -> Option<String> {
         self.reply().pause_for.clone()
     }
 
-    /// Transactions that the source is to be asked about.
+    /// Takes the transactions that must be checked with the source.
     pub(crate) fn take_to_check(&self) -> Vec<SourceTransactionId> {
         std::mem::take(&mut self.reply().to_check)
     }
 
-    /// The session is to end and the stream to be opened again, because who leads has changed since.
-    pub(crate) fn open_again(&self, cause: String) {
+    /// Requests that the session end and the stream be reopened, because the leader has changed.
+    pub(crate) fn request_reopen(&self, cause: String) {
         self.reply().end.get_or_insert(LeaderError::Unavailable(cause));
         self.wake.notify_one();
     }
 
-    /// Why the session must end.
+    /// Takes the reason why the session must end, if there is one.
     pub(crate) fn take_end(&self) -> Option<LeaderError> {
         self.reply().end.take()
     }
 
-    /// Waits until the session must end, and why.
-    pub(crate) async fn ends(&self) -> LeaderError {
+    /// Waits until the session must end, and returns the reason.
+    pub(crate) async fn wait_for_end(&self) -> LeaderError {
         loop {
             if let Some(error) = self.take_end() {
                 return error;
@@ -217,7 +216,7 @@ impl StreamContext {
         }
     }
 
-    /// What [`StreamContext::report_state`] was told last, and as whom; while tables are copied, how far they are.
+    /// Returns the stream's ID, the puller's epoch, and the state last passed to [`StreamContext::report_state`]. While tables are being copied, the state is their progress.
     pub(crate) fn last_state(&self) -> Option<(SourceTabletId, Epoch, StreamState)> {
         let opened = self.opened()?;
         let StreamProgress { state, copy, .. } = self.progress();
@@ -231,62 +230,62 @@ impl StreamContext {
         Some((opened.stream, opened.puller, state))
     }
 
-    /// The source answered a question, or did not for this cause. Whether to say so: not again as long as the cause is the same.
-    pub(crate) fn answered(&self, question: &'static str, cause: Option<&String>) -> bool {
-        let mut unanswered = self.unanswered.lock();
+    /// Records that a query to the source succeeded, or failed with this cause. Returns whether to log the failure, which is only when the cause is new.
+    pub(crate) fn record_query_result(&self, query: &'static str, cause: Option<&String>) -> bool {
+        let mut query_errors = self.query_errors.lock();
         match cause {
-            Some(cause) => unanswered.insert(question, cause.clone()).as_ref() != Some(cause),
+            Some(cause) => query_errors.insert(query, cause.clone()).as_ref() != Some(cause),
             None => {
-                unanswered.remove(question);
+                query_errors.remove(query);
                 false
             }
         }
     }
 
-    /// The source does not know these transactions; they are reported once the stream has passed the position.
+    /// Records that the source does not know these transactions. They are reported once the stream has passed the position.
     pub(crate) fn not_running(&self, passed_at: OpId, transactions: Vec<SourceTransactionId>) {
         let mut waiting = self.not_running.lock();
-        // Asked again, the source says the same of a later position: the earlier one is enough.
-        if !waiting.iter().any(|(_, held)| *held == transactions) {
+        // A repeated check returns the same transactions with a later position. The earlier position is enough.
+        if !waiting.iter().any(|(_, known)| *known == transactions) {
             waiting.push((passed_at, transactions));
         }
         drop(waiting);
         self.wake.notify_one();
     }
 
-    /// Those whose position the stream has passed.
+    /// Takes the recorded transactions whose position the stream has passed.
     pub(crate) fn take_not_running(&self, passed: OpId) -> Vec<Vec<SourceTransactionId>> {
         let mut waiting = self.not_running.lock();
         let taken = waiting.extract_if(.., |(at, _)| *at <= passed);
         taken.map(|(_, transactions)| transactions).collect()
     }
 
-    /// Records of this stream are on their way from now on, or no longer.
+    /// Sets whether records of this stream are in flight.
     pub(crate) fn set_pulled(&self, pulled: bool) {
         self.pulled.store(pulled, Ordering::Release);
     }
 
-    /// Whether records of this stream are on their way.
+    /// Whether records of this stream are in flight.
     pub(crate) fn is_pulled(&self) -> bool {
         self.pulled.load(Ordering::Acquire)
     }
 
-    /// A stream that stopped, or waits for its next attempt, is to be tried again at once; whether it is one.
+    /// Retries the stream immediately if it is stopped or waiting for its next attempt. Returns whether it was.
     pub(crate) fn request_retry(&self) -> bool {
         let state = self.progress().state;
         if matches!(state, StreamState::Stopped { .. }) {
-            self.source.is_mended();
+            self.source.on_operator_retry();
         }
-        let waits = matches!(state, StreamState::Stopped { .. } | StreamState::Waiting { .. });
-        if waits {
-            self.again.notify_one();
+        let is_waiting = matches!(state, StreamState::Stopped { .. } | StreamState::Waiting { .. });
+        if is_waiting {
+            self.retry.notify_one();
         }
-        waits
+        is_waiting
     }
 
-    /// Copies that were cut off are to begin again at once; answers what they are of.
+    /// Restarts interrupted copies immediately, and returns the names of their tables.
     pub(crate) fn request_copies(&self) -> Vec<String> {
-        let CopyProgress { cause, cut_off, .. } = self.progress().copy;
+        let CopyProgress { cause, interrupted: cut_off, .. } = self.progress().copy;
         if cause.is_none() {
             return Vec::new();
         }
@@ -296,10 +295,10 @@ impl StreamContext {
 
     /// Waits for [`Self::request_retry`].
     pub(crate) async fn retry_requested(&self) {
-        self.again.notified().await;
+        self.retry.notified().await;
     }
 
-    /// Waits until the leader or the source has answered something.
+    /// Waits until a response from the leader or the source needs handling.
     pub(crate) async fn woken(&self) {
         self.wake.notified().await;
     }

@@ -1,6 +1,4 @@
-//! Copies of a stream's tables, beside its puller: the initial ones from the slot's snapshot, and whichever the transaction
-//! leader asks for later. Tables are read in parallel, each over a connection of its own; one that was cut off begins again,
-//! and no other.
+//! Copies a stream's tables concurrently with its puller: the initial copies from the slot's snapshot, and any that the transaction leader requests later. Tables are read in parallel, each over its own connection. Only a table whose copy was interrupted is restarted.
 
 use super::catalog::LeaderCatalog;
 use super::context::StreamContext;
@@ -9,10 +7,10 @@ use crate::applier::exit::{ExitReason, SessionError};
 use crate::applier::host::Clock;
 use crate::applier::leader::{CopyFinished, LeaderError, PullerId, StreamOpened, TransactionLeader};
 use crate::applier::tablets::{Tablet, Tablets};
-use crate::coordinator::{CommitOrder, Notice, StreamPhase, Terms};
+use crate::coordinator::{CommitOrder, Notice, StreamPhase, StreamTerms};
 use crate::flow::{Backoff, RateLimiter};
 use crate::limits::{
-    COPY_LOOK_EVERY_MS, COPY_PAGE_BYTES, COPY_PAGES_AHEAD, RETRY_FIRST_MS, RETRY_LAST_MS, STOPPED_RETRY_MS,
+    PUBLICATION_POLL_MS, COPY_PAGE_BYTES, COPY_PAGES_AHEAD, RETRY_FIRST_MS, RETRY_LAST_MS, STOPPED_RETRY_MS,
 };
 use crate::metrics::{STREAM, STREAM_COPIED_ROWS};
 use crate::planted::{Bug, planted};
@@ -35,9 +33,9 @@ use tracing::{debug, info, warn};
 /// How copies are read.
 #[derive(Clone, Copy, Debug)]
 pub struct CopyOptions {
-    /// Bytes a second that are read from one server at most; `None`: as fast as it gives them.
+    /// Maximum bytes per second read from one server; `None` means unlimited.
     pub rate: Option<u64>,
-    /// Tables of one server that are read at once.
+    /// Tables of one server that are read concurrently.
     pub parallel: usize,
 }
 
@@ -50,13 +48,13 @@ pub(crate) struct Copier {
     clock: Clock,
 }
 
-/// Rows of a table, and about how many bytes they took on the way; `None` after the last.
+/// Rows of a table and their approximate size on the wire; `None` after the last page.
 type CopiedPage = Option<(Vec<(Key, Row)>, usize)>;
 
-/// What the leader answers.
-type LeaderAnswer<T> = BoxFuture<'static, Result<T, LeaderError>>;
+/// A pending call to the leader.
+type LeaderCall<T> = BoxFuture<'static, Result<T, LeaderError>>;
 
-/// Whether there is anything to do later.
+/// Whether the copier needs to run another round.
 enum NextRound {
     Later,
     Never,
@@ -71,20 +69,20 @@ struct SnapshotCopy<'a> {
     tablets: Vec<Tablet>,
     router: Router,
     pace: Mutex<RateLimiter>,
-    began: Instant,
+    started_at: Instant,
 }
 
 impl Copier {
-    pub(crate) fn beside(puller: &Puller, options: CopyOptions) -> Self {
+    pub(crate) fn for_puller(puller: &Puller, options: CopyOptions) -> Self {
         let Puller { context, leader, tablets, draining, clock, .. } = puller.clone();
         Self { context, leader, tablets, options, draining, clock }
     }
 
-    /// Copies what is asked for until it is told to drain, or the applier must end.
+    /// Runs the requested copies until a drain is requested or the applier must exit.
     pub(crate) async fn run(self, seed: u64) -> Result<(), ExitReason> {
         let mut draining = self.draining.clone();
         tokio::select! {
-            ended = self.run_rounds(seed) => ended,
+            exit = self.run_rounds(seed) => exit,
             () = drain_requested(&mut draining) => Ok(()),
         }
     }
@@ -99,11 +97,11 @@ impl Copier {
                 Ok(NextRound::Never) => return Ok(()),
                 Ok(NextRound::Later) => {
                     backoff.reset();
-                    (None, Duration::from_millis(COPY_LOOK_EVERY_MS))
+                    (None, Duration::from_millis(PUBLICATION_POLL_MS))
                 }
-                Err(SessionError::Ended(ended)) => return Err(ended),
+                Err(SessionError::Exit(exit)) => return Err(exit),
                 Err(SessionError::Retry(cause) | SessionError::Fenced(cause)) => (Some(cause), backoff.next_wait()),
-                Err(SessionError::Stop(cause) | SessionError::StandStill(cause) | SessionError::LacksRow(_, cause)) => {
+                Err(SessionError::Stop(cause) | SessionError::Blocked(cause) | SessionError::LacksRow(_, cause)) => {
                     (Some(cause), Duration::from_millis(STOPPED_RETRY_MS))
                 }
             };
@@ -115,14 +113,14 @@ impl Copier {
         }
     }
 
-    /// Says why tables are copied again, if that is news.
+    /// Records why a copy is restarted, and logs the cause if it is new.
     fn log_cause(&self, cause: Option<Problem>) {
         let mut progress = self.context.copy_progress();
         if let Some(cause) = cause.as_ref().filter(|_| progress.cause != cause) {
             warn!(stream = %self.context.name, %cause, "a copy was interrupted, and starts again");
         }
         if cause.is_none() {
-            progress.cut_off.clear();
+            progress.interrupted.clear();
         }
         progress.cause = cause;
     }
@@ -133,61 +131,61 @@ impl Copier {
             let tables = snapshot.tables().iter().map(|table| table.published.name.clone()).collect();
             return self.copy(opened, base, snapshot, tables).await;
         }
-        if !opened.slot_stands {
+        if !opened.slot_exists {
             return Ok(NextRound::Later);
         }
         if opened.commit_order == CommitOrder::CommonClock {
-            return self.copy_at_named_time(opened).await;
+            return self.copy_at_common_time(opened).await;
         }
         let read_at = self.clock.now();
         let published = match self.context.source.publication().await {
             Ok(Some(published)) => published,
             Ok(None) => return Ok(NextRound::Never),
-            // Tables that cannot be told apart, say: the stream itself may go on.
+            // For example, tables that cannot be told apart. The stream itself may continue.
             Err(error @ SourceError::Stop(_)) => return Err(error.into()),
             Err(error) => {
-                // The stream's own connection says the same, louder.
+                // The stream's own connection reports the same error as a warning.
                 debug!(stream = %self.context.name, %error, "the publication could not be looked at");
                 self.context.update_progress(|progress| progress.publication_error = Some(error.into_problem()));
                 return Ok(NextRound::Later);
             }
         };
         let (tables, flushed) = published;
-        let wanted = self.ask_leader(opened.stream, |leader, puller| {
+        let requested = self.call_leader(opened.stream, |leader, puller| {
             let tables = tables.clone();
             async move { leader.published(puller, flushed, tables).await }.boxed()
         });
-        let wanted = wanted.await?;
+        let requested = requested.await?;
         self.context.note_publication_read(read_at);
-        if wanted.is_empty() {
+        if requested.is_empty() {
             return Ok(NextRound::Later);
         }
-        let base = self.ask_leader(opened.stream, |leader, puller| {
-            let tables = wanted.clone();
+        let base = self.call_leader(opened.stream, |leader, puller| {
+            let tables = requested.clone();
             async move { leader.copy_begun(puller, tables).await }.boxed()
         });
         let base = base.await?;
         let snapshot = self.context.source.snapshot().await?;
-        self.copy(opened, base, snapshot, wanted).await
+        self.copy(opened, base, snapshot, requested).await
     }
 
-    /// With a common clock the leader names one time for the copies of all streams.
-    async fn copy_at_named_time(&self, opened: Arc<StreamOpened>) -> Result<NextRound, SessionError> {
-        let Terms { to_copy, is_child, safe_time, .. } = *self.context.terms.borrow();
-        // A child learns its history from its first records.
-        let has_begun =
-            !matches!(opened.resume.terms.phase, StreamPhase::Awaits(_)) && (!is_child || safe_time > HybridTime::MIN);
-        let Some(time) = to_copy.filter(|_| has_begun) else { return Ok(NextRound::Later) };
+    /// With a common clock, the leader chooses one time for the copies of all streams.
+    async fn copy_at_common_time(&self, opened: Arc<StreamOpened>) -> Result<NextRound, SessionError> {
+        let StreamTerms { to_copy, is_child, safe_time, .. } = *self.context.terms.borrow();
+        // A child tablet learns its history from its first records.
+        let has_started =
+            !matches!(opened.resume.terms.phase, StreamPhase::Waiting(_)) && (!is_child || safe_time > HybridTime::MIN);
+        let Some(time) = to_copy.filter(|_| has_started) else { return Ok(NextRound::Later) };
         let stream = opened.stream;
         let copy = async {
             let snapshot = self.context.source.snapshot_at(time).await?;
             let tables: Vec<_> = snapshot.tables().iter().map(|table| table.published.name.clone()).collect();
-            let noted = self.ask_leader(stream, |leader, puller| {
+            let noted = self.call_leader(stream, |leader, puller| {
                 let notice = Notice::Tables(time, tables.clone());
                 async move { leader.notify(puller, notice).await }.boxed()
             });
-            let wanted = noted.await?.tables;
-            self.copy(opened, time, snapshot, wanted).await
+            let requested = noted.await?.tables;
+            self.copy(opened, time, snapshot, requested).await
         };
         tokio::select! {
             biased;
@@ -196,18 +194,18 @@ impl Copier {
         }
     }
 
-    /// Tells the leader something in the name of this stream's puller, which may be another by the time it is heard.
-    async fn ask_leader<T>(
+    /// Calls the leader as this stream's puller. Retries if the puller's epoch changes while the call is in flight.
+    async fn call_leader<T>(
         &self,
         stream: SourceTabletId,
-        tell: impl Fn(Arc<dyn TransactionLeader>, PullerId) -> LeaderAnswer<T>,
+        call: impl Fn(Arc<dyn TransactionLeader>, PullerId) -> LeaderCall<T>,
     ) -> Result<T, SessionError> {
         loop {
             let Some(opened) = self.context.opened() else {
                 if self.context.is_elsewhere() {
                     return Err(SessionError::Fenced("another process pulls the stream now".to_owned().into()));
                 }
-                // It is being opened again.
+                // The stream is being reopened.
                 sleep(Duration::from_millis(RETRY_FIRST_MS)).await;
                 continue;
             };
@@ -215,14 +213,14 @@ impl Copier {
                 return Err(SessionError::Retry("the stream has joined again since".to_owned().into()));
             }
             let puller = PullerId { stream: opened.stream, epoch: opened.puller };
-            match tell(Arc::clone(&self.leader), puller).await {
+            match call(Arc::clone(&self.leader), puller).await {
                 Err(LeaderError::Fenced(_)) if self.context.opened().is_none_or(|now| now.puller != opened.puller) => {}
-                answer => return Ok(answer?),
+                result => return Ok(result?),
             }
         }
     }
 
-    /// Copies tables, and says of each when it is durable. The first trouble is the answer, after all have ended.
+    /// Copies tables, and reports each one when it is durable. Returns the first error, after all copies have ended.
     async fn copy(
         &self,
         opened: Arc<StreamOpened>,
@@ -233,10 +231,10 @@ impl Copier {
         let copy = SnapshotCopy {
             copier: self,
             base,
-            tablets: self.tablets.of(&opened.map).map_err(SessionError::Stop)?,
+            tablets: self.tablets.resolve(&opened.map).map_err(SessionError::Stop)?,
             router: Router::new(opened.map.clone()),
             pace: Mutex::new(RateLimiter::new(self.options.rate)),
-            began: Instant::now(),
+            started_at: Instant::now(),
             snapshot,
             opened,
         };
@@ -244,28 +242,28 @@ impl Copier {
             let found = copy.snapshot.tables().iter().find(|known| known.published.name == *table);
             self.context.copy_progress().begin_table(table, found.and_then(|table| table.estimate));
         }
-        self.context.copy_progress().cut_off.clear();
+        self.context.copy_progress().interrupted.clear();
         let is_logged = AtomicBool::new(false);
         let table = async |table: &String| {
             copy.table(table).await.inspect_err(|error| {
-                self.context.copy_progress().cut_off.push(table.clone());
-                // The others may take hours.
+                self.context.copy_progress().interrupted.push(table.clone());
+                // Log it now, because the other copies may take hours.
                 if !is_logged.swap(true, Ordering::Relaxed) {
                     self.log_cause(error.cause());
                 }
             })
         };
         let copies: Vec<_> = tables.iter().map(|name| table(name).boxed()).collect();
-        let ended: Vec<_> = stream::iter(copies).buffer_unordered(self.options.parallel.max(1)).collect().await;
-        let errors: Vec<SessionError> = ended.into_iter().filter_map(Result::err).collect();
-        let ends = |error: &SessionError| matches!(error, SessionError::Ended(_));
-        let first = errors.iter().find(|error| ends(error)).or(errors.first());
+        let results: Vec<_> = stream::iter(copies).buffer_unordered(self.options.parallel.max(1)).collect().await;
+        let errors: Vec<SessionError> = results.into_iter().filter_map(Result::err).collect();
+        let is_fatal = |error: &SessionError| matches!(error, SessionError::Exit(_));
+        let first = errors.iter().find(|error| is_fatal(error)).or(errors.first());
         first.map_or(Ok(NextRound::Later), |error| Err(error.clone()))
     }
 }
 
-/// The next rows of a table.
-async fn page(reader: &mut dyn CopyReader) -> Result<CopiedPage, SourceError> {
+/// Reads the next rows of a table.
+async fn read_page(reader: &mut dyn CopyReader) -> Result<CopiedPage, SourceError> {
     let page = reader.next().await;
     if planted(Bug::CutOffCopyCounts) { Ok(page.unwrap_or_default()) } else { page }
 }
@@ -282,16 +280,16 @@ impl SnapshotCopy<'_> {
         for other in reader.other_schemas().to_vec() {
             try_join_all(self.tablets.iter().map(|tablet| self.send(tablet, &other, Vec::new(), (0, false)))).await?;
         }
-        // The next rows are read while these are stored.
+        // The next rows are read while the current ones are being stored.
         let (ahead, mut pages) = mpsc::channel(COPY_PAGES_AHEAD);
         let read = async move {
-            while let Some((rows, bytes)) = page(reader.as_mut()).await? {
-                let wait = self.pace.lock().take(bytes, self.began.elapsed());
+            while let Some((rows, bytes)) = read_page(reader.as_mut()).await? {
+                let wait = self.pace.lock().consume(bytes, self.started_at.elapsed());
                 sleep(wait).await;
                 if ahead.send(rows).await.is_err() {
                     break;
                 }
-                // An empty page is taken once the large one before it is stored; only then is there room for the next.
+                // After a large page, send an empty one. It is consumed once the large page is stored, and only then is the next page read.
                 if bytes >= COPY_PAGES_AHEAD * COPY_PAGE_BYTES
                     && (ahead.send(Vec::new()).await.is_err() || ahead.reserve_many(COPY_PAGES_AHEAD).await.is_err())
                 {
@@ -310,33 +308,33 @@ impl SnapshotCopy<'_> {
             Ok(sent)
         };
         let ((), mut sent) = tokio::try_join!(read, store)?;
-        // Every tablet hears the end, rows or none.
+        // Every tablet is notified of the end of the copy, even if it received no rows.
         self.send_rows(&schema, Vec::new(), !planted(Bug::CopyEndUnheard), &mut sent).await?;
         let copied = sent.iter().sum();
         let snapshot: OpId = self.snapshot.position();
         let done = CopyFinished { table: table.to_owned(), base: self.base, snapshot, rows: copied };
-        let told = self.copier.ask_leader(self.opened.stream, |leader, puller| {
+        let reported = self.copier.call_leader(self.opened.stream, |leader, puller| {
             let done = done.clone();
             async move { leader.copied(puller, done).await }.boxed()
         });
-        told.await?;
+        reported.await?;
         info!(stream = %context.name, table, rows = copied, "a table is copied");
         Ok(())
     }
 
-    /// Counts rows of a table, and says now and then how far all of them are.
+    /// Counts copied rows of a table, and periodically logs the progress of all copies.
     fn add_rows(&self, table: &str, rows: u64) {
         let name = &self.copier.context.name;
         let mut progress = self.copier.context.copy_progress();
-        progress.add_rows(table, rows, self.began.elapsed());
-        if progress.is_log_due(self.began.elapsed()) {
+        progress.add_rows(table, rows, self.started_at.elapsed());
+        if progress.is_log_due(self.started_at.elapsed()) {
             let (rows, total) = progress.rows();
             let (rate, left) = (progress.rate, progress.seconds_left());
             info!(stream = %name, rows, about = total, rows_per_second = rate, seconds_left = left, "tables are being copied");
         }
     }
 
-    /// Sends rows to their tablets; `sent` counts those of each.
+    /// Sends rows to their tablets. `sent` counts the rows sent to each tablet.
     async fn send_rows(
         &self,
         schema: &TableSchema,
@@ -344,14 +342,14 @@ impl SnapshotCopy<'_> {
         last: bool,
         sent: &mut [u64],
     ) -> Result<(), SessionError> {
-        // Hashed keys spread evenly, about.
-        let each = rows.len() / self.tablets.len().max(1) * 5 / 4;
-        let mut routed: Vec<Vec<(Key, Row)>> = self.tablets.iter().map(|_| Vec::with_capacity(each)).collect();
+        // Hashed keys are spread roughly evenly.
+        let per_tablet = rows.len() / self.tablets.len().max(1) * 5 / 4;
+        let mut routed: Vec<Vec<(Key, Row)>> = self.tablets.iter().map(|_| Vec::with_capacity(per_tablet)).collect();
         for (key, row) in rows {
             let id = self.router.route(schema.table, &key);
-            let place = self.tablets.iter().position(|tablet| Some(tablet.id) == id);
-            let Some(place) = place else { return Err(SessionError::Stop("the map names no replica tablets".into())) };
-            routed[place].push((key, row));
+            let index = self.tablets.iter().position(|tablet| Some(tablet.id) == id);
+            let Some(index) = index else { return Err(SessionError::Stop("the map names no replica tablets".into())) };
+            routed[index].push((key, row));
         }
         let parts = self.tablets.iter().zip(routed).zip(sent).map(|((tablet, rows), sent)| async move {
             if rows.is_empty() && !last {
@@ -379,16 +377,15 @@ impl SnapshotCopy<'_> {
             at_source_time: self.opened.commit_order == CommitOrder::CommonClock,
             last,
             follows: Some(follows),
-            seen: self.snapshot.seen().clone(),
+            seen: self.snapshot.visible_xids().clone(),
             schema: schema.clone(),
             rows,
         };
         tablet.leader.copy_rows(batch).await.map_err(|error| {
-            let is_it = |now: Arc<StreamOpened>| now.stream == stream;
-            if matches!(error, TabletError::Fenced { .. }) && self.copier.context.opened().is_some_and(is_it) {
-                // A stream that has nothing to store does not meet the new owner by itself. One that left has none, and
-                // what joined under its name since is another.
-                self.copier.context.open_again(format!("replica tablet {}: {error}", tablet.name));
+            let is_same_stream = |now: Arc<StreamOpened>| now.stream == stream;
+            if matches!(error, TabletError::Fenced { .. }) && self.copier.context.opened().is_some_and(is_same_stream) {
+                // A stream with nothing to store would not notice the new owner by itself. This does not apply to a stream that has left, or to another one that has since joined under its name.
+                self.copier.context.request_reopen(format!("replica tablet {}: {error}", tablet.name));
             }
             tablet.session_error(&error)
         })

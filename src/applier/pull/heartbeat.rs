@@ -1,34 +1,33 @@
-//! What a puller and the transaction leader tell each other all the while.
+//! The heartbeats between a puller and the transaction leader.
 
 use super::context::StreamContext;
-use super::questions::check_running;
+use super::source_queries::check_running;
 use crate::applier::leader::{LeaderError, TransactionLeader};
-use crate::limits::{PULLER_SAYS_EVERY_MS, PULLER_SILENT_MS};
+use crate::limits::{PULLER_HEARTBEAT_MS, PULLER_SILENT_MS};
 use futures::future::{BoxFuture, OptionFuture};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Tells the leader again and again what a puller does, because one that falls silent is dead, and a leader that was
-/// started again must be told; hears what the leader wants of it, and asks the source what it is to be asked (rule "aborts are facts").
+/// Periodically sends the puller's state to the leader, because a silent puller counts as dead and a restarted leader needs the state. Records the leader's directives, and checks with the source the transactions that the leader asks about (rule "aborts are facts").
 pub(super) async fn send_heartbeats(context: Arc<StreamContext>, leader: Arc<dyn TransactionLeader>) {
     let mut checking: OptionFuture<BoxFuture<'_, ()>> = None.into();
     let mut busy = false;
-    let mut answered = Instant::now();
+    let mut responded_at = Instant::now();
     loop {
         tokio::select! {
             biased;
             Some(()) = &mut checking, if busy => busy = false,
-            () = tokio::time::sleep(Duration::from_millis(PULLER_SAYS_EVERY_MS)) => {
+            () = tokio::time::sleep(Duration::from_millis(PULLER_HEARTBEAT_MS)) => {
                 if let Some((stream, puller, state)) = context.last_state() {
-                    let answer = leader.stream_state(stream, puller, state).await;
-                    if !matches!(answer, Err(LeaderError::Unavailable(_))) {
-                        answered = Instant::now();
-                    } else if context.pause_for().is_some() && answered.elapsed() > Duration::from_millis(PULLER_SILENT_MS) {
-                        // Another may have the stream by now, and whoever pauses does not meet it: its slot would stay in use.
-                        context.open_again("the transaction leader does not answer".to_owned());
+                    let result = leader.stream_state(stream, puller, state).await;
+                    if !matches!(result, Err(LeaderError::Unavailable(_))) {
+                        responded_at = Instant::now();
+                    } else if context.pause_for().is_some() && responded_at.elapsed() > Duration::from_millis(PULLER_SILENT_MS) {
+                        // Another puller may own the stream by now. A paused puller would not notice, and would keep the slot in use.
+                        context.request_reopen("the transaction leader does not answer".to_owned());
                     }
-                    context.on_reply((stream, puller), answer);
+                    context.on_reply((stream, puller), result);
                 }
                 let to_check = if busy { Vec::new() } else { context.take_to_check() };
                 if !to_check.is_empty() {

@@ -1,8 +1,6 @@
-//! Pulling the source's streams.
+//! Pulls the source streams.
 //!
-//! A [`Puller`] opens its stream again and again (`sessions`) and pulls it while it is open: `stream` has the loop, `work`
-//! what is on its way to the replica tablets, `pacing` when it waits. A [`Copier`] copies the stream's tables beside it. What
-//! these tasks share of a stream is its [`StreamContext`].
+//! A [`Puller`] opens and reopens its stream (`sessions`) and pulls it while it is open. `stream` has the main loop, `work` the writes in flight to the replica tablets, and `pacing` the delays. A [`Copier`] copies the stream's tables concurrently. These tasks share the stream's [`StreamContext`].
 
 mod backlog;
 mod budget;
@@ -13,7 +11,7 @@ mod heartbeat;
 mod pacing;
 mod progress;
 mod puller;
-mod questions;
+mod source_queries;
 mod retention;
 mod sessions;
 mod stream;
@@ -27,5 +25,5 @@ pub(crate) use copier::Copier;
 pub use copier::CopyOptions;
 pub use progress::{CopyProgress, StreamProgress};
 pub(crate) use puller::{Puller, drain_requested};
-pub(crate) use questions::{answer, ask};
+pub(crate) use source_queries::{probe_source, with_probe_timeout};
 pub(crate) use streams::Streams;

@@ -1,4 +1,4 @@
-//! When a pull stores, when it reads slowly, and when it reports though nothing came.
+//! The timing of a pull: when it stores a run, when it is throttled, and when it reports although it is idle.
 
 use crate::flow::{Linger, RateLimiter};
 use crate::limits::{AHEAD_BYTES_PER_SECOND, REPORT_IDLE_MS};
@@ -6,24 +6,24 @@ use crate::record::{OpId, SourceBatch};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A run gathers for a moment before it is stored, and a stream that is far ahead of the others is read slowly.
+/// Lets a run accumulate briefly before it is stored, and throttles a stream that is far ahead.
 pub(crate) struct Pacing {
-    began: Instant,
+    started_at: Instant,
     pace: RateLimiter,
     pub(crate) paced_until: Instant,
     linger: Linger,
-    pub(crate) gathers_until: Instant,
+    pub(crate) linger_until: Instant,
 }
 
 impl Pacing {
     pub(crate) fn new() -> Self {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let pace = RateLimiter::new(Some(AHEAD_BYTES_PER_SECOND));
-        Self { began, pace, paced_until: began, linger: Linger::default(), gathers_until: began }
+        Self { started_at, pace, paced_until: started_at, linger: Linger::default(), linger_until: started_at }
     }
 
-    pub(crate) fn gathers(&self) -> bool {
-        Instant::now() < self.gathers_until
+    pub(crate) fn is_lingering(&self) -> bool {
+        Instant::now() < self.linger_until
     }
 
     pub(crate) fn is_paced(&self) -> bool {
@@ -31,40 +31,40 @@ impl Pacing {
     }
 
     pub(crate) fn begin_run(&mut self) {
-        self.gathers_until = Instant::now() + self.linger.interval();
+        self.linger_until = Instant::now() + self.linger.interval();
     }
 
-    pub(crate) fn took_batch(&mut self, batch: &SourceBatch) {
-        self.linger.take(batch);
-        self.took(batch.bytes);
+    pub(crate) fn record_batch(&mut self, batch: &SourceBatch) {
+        self.linger.observe(batch);
+        self.record_bytes(batch.bytes);
     }
 
-    pub(crate) fn took(&mut self, bytes: usize) {
-        self.paced_until = Instant::now() + self.pace.take(bytes, self.began.elapsed());
+    pub(crate) fn record_bytes(&mut self, bytes: usize) {
+        self.paced_until = Instant::now() + self.pace.consume(bytes, self.started_at.elapsed());
     }
 }
 
-/// Reports while nothing comes: the log hears of what the source was told meanwhile.
+/// Schedules reports while the stream is idle, so that the transaction log learns what has been acknowledged to the source.
 pub(crate) struct IdleReports {
     pub(crate) until: Instant,
     acknowledged: OpId,
-    /// What the log has may not have been acknowledged by whoever pulled before, and a tablet that was split sends nothing more.
-    is_new: bool,
+    /// Forces the first idle report. The previous puller may not have acknowledged what the log contains, and a tablet that was split sends nothing more.
+    is_first: bool,
 }
 
 impl IdleReports {
     pub(crate) fn new() -> Self {
-        Self { until: after_ms(REPORT_IDLE_MS), acknowledged: OpId::ZERO, is_new: true }
+        Self { until: after_ms(REPORT_IDLE_MS), acknowledged: OpId::ZERO, is_first: true }
     }
 
-    pub(crate) fn reports(&mut self, acknowledged: OpId) {
-        *self = Self { until: after_ms(REPORT_IDLE_MS), acknowledged, is_new: false };
+    pub(crate) fn record_report(&mut self, acknowledged: OpId) {
+        *self = Self { until: after_ms(REPORT_IDLE_MS), acknowledged, is_first: false };
     }
 
-    /// Whether the log does not know yet that the source was told as much.
-    pub(crate) fn is_news(&mut self, acknowledged: OpId) -> bool {
+    /// Restarts the timer, and returns whether the transaction log has yet to learn of this acknowledged position.
+    pub(crate) fn needs_report(&mut self, acknowledged: OpId) -> bool {
         self.until = after_ms(REPORT_IDLE_MS);
-        std::mem::take(&mut self.is_new) || acknowledged > self.acknowledged
+        std::mem::take(&mut self.is_first) || acknowledged > self.acknowledged
     }
 }
 

@@ -1,4 +1,4 @@
-//! A stream's puller: what it needs, and what it tells the leader. [`super::sessions`] has what it does.
+//! A stream's puller: its dependencies, and how it reports its state to the leader. [`super::sessions`] has its main loop.
 
 use super::backlog::ApplyBacklog;
 use super::budget::SharedBudget;
@@ -13,30 +13,30 @@ use tokio::sync::watch;
 #[derive(Clone)]
 pub(crate) struct Puller {
     pub(crate) context: Arc<StreamContext>,
-    /// Its number in the budget.
+    /// The stream's index in the memory budget.
     pub(crate) index: usize,
     pub(crate) leader: Arc<dyn TransactionLeader>,
     pub(crate) tablets: Tablets,
     pub(crate) budget: Arc<SharedBudget>,
     pub(crate) backlog: Arc<ApplyBacklog>,
     pub(crate) draining: watch::Receiver<bool>,
-    /// This process, for people.
+    /// The human-readable name of this process.
     pub(crate) puller: String,
     pub(crate) clock: Clock,
-    /// Other daemons of its log may have had the stream's slot, or have it by now.
-    pub(crate) has_rivals: bool,
+    /// Whether the log is shared, so that other daemons may have used the stream's slot or be using it now.
+    pub(crate) has_shared_log: bool,
 }
 
-/// How a session ended well.
+/// How a session ended without an error.
 pub(crate) enum SessionEnd {
-    /// The stream was prepared; it is to be opened again.
-    Again,
-    /// Everything that was on its way has arrived, as was asked.
+    /// The session only did preparatory work, and the stream must be reopened.
+    Reopen,
+    /// A requested drain has completed.
     Drained,
 }
 
 impl Puller {
-    /// Tells the leader what this puller does.
+    /// Reports this puller's state to the leader.
     pub(crate) async fn report_state(
         &self,
         stream: SourceTabletId,
@@ -44,16 +44,16 @@ impl Puller {
         state: StreamState,
     ) -> Result<(), LeaderError> {
         self.context.report_state(state.clone());
-        let answer = self.leader.stream_state(stream, puller, self.context.unless_silent(state)).await;
-        self.context.on_reply((stream, puller), answer.clone());
-        answer.map(|_| ())
+        let result = self.leader.stream_state(stream, puller, self.context.unless_silent(state)).await;
+        self.context.on_reply((stream, puller), result.clone());
+        result.map(|_| ())
     }
 }
 
-/// Ends when draining is asked for.
+/// Completes when a drain is requested.
 pub(crate) async fn drain_requested(draining: &mut watch::Receiver<bool>) {
     if draining.wait_for(|draining| *draining).await.is_err() {
-        // The applier is gone, and this task with it.
+        // The applier was dropped, which also aborts this task.
         std::future::pending().await
     }
 }

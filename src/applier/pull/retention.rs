@@ -1,4 +1,4 @@
-//! Watches what each stream's slot holds back at its server: gauges, and warnings before it ends badly.
+//! Monitors the WAL that each stream's slot retains on its server: sets gauges, and warns before the slot is lost or the disk fills up.
 
 use super::context::StreamContext;
 use crate::flow::{Forecast, Warning};
@@ -8,10 +8,10 @@ use ::metrics::gauge;
 use tokio::time::Instant;
 use tracing::warn;
 
-/// A stream's gauges, which are withdrawn when its server does not answer or its puller ends.
-struct Gauged<'a>(&'a str);
+/// A stream's gauges, which are withdrawn when its server does not respond or its puller exits.
+struct RetentionGauges<'a>(&'a str);
 
-impl Gauged<'_> {
+impl RetentionGauges<'_> {
     fn set(&self, values: [f64; 3]) {
         for (name, value) in [SOURCE_WAL_RETAINED, SOURCE_WAL_SAFE, SOURCE_PREPARED_OLDEST].into_iter().zip(values) {
             gauge!(name, STREAM => self.0.to_owned()).set(value);
@@ -19,29 +19,29 @@ impl Gauged<'_> {
     }
 }
 
-impl Drop for Gauged<'_> {
+impl Drop for RetentionGauges<'_> {
     fn drop(&mut self) {
         self.set([WITHDRAWN; 3]);
     }
 }
 
 pub(crate) async fn watch(context: &StreamContext) {
-    let mut gauged = None;
-    let (mut forecast, begun) = (Forecast::default(), Instant::now());
+    let mut gauges = None;
+    let (mut forecast, started_at) = (Forecast::default(), Instant::now());
     loop {
-        // The puller says what ails a server that does not answer.
-        if let Ok(Some(seen)) = context.source.retention().await {
-            context.update_progress(|progress| progress.wal_retained = Some(seen.retained));
-            // Where there is no limit the number is infinite, so that one rule for alarms fits all.
-            let safe = seen.safe.map_or(f64::INFINITY, |safe| safe as f64);
-            gauged.get_or_insert_with(|| Gauged(&context.name)).set([
-                seen.retained as f64,
+        // The puller reports the problem of an unresponsive server.
+        if let Ok(Some(retention)) = context.source.retention().await {
+            context.update_progress(|progress| progress.wal_retained = Some(retention.retained));
+            // Without a limit the value is infinite, so that one alerting rule fits all servers.
+            let safe = retention.safe.map_or(f64::INFINITY, |safe| safe as f64);
+            gauges.get_or_insert_with(|| RetentionGauges(&context.name)).set([
+                retention.retained as f64,
                 safe,
-                seen.prepared_oldest_seconds,
+                retention.prepared_oldest_seconds,
             ]);
-            let now = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
-            forecast.observe(now, &seen).into_iter().for_each(|warning| log_warning(&context.name, warning));
-        } else if gauged.take().is_some() {
+            let now = u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
+            forecast.observe(now, &retention).into_iter().for_each(|warning| log_warning(&context.name, warning));
+        } else if gauges.take().is_some() {
             context.update_progress(|progress| progress.wal_retained = None);
         }
         tokio::time::sleep(RETENTION_EVERY).await;
@@ -61,7 +61,7 @@ fn log_warning(stream: &str, warning: Warning) {
             "at this pace the server drops this stream's slot soon, and its tables must be copied again: raise \
              max_slot_wal_keep_size, or see untorn status for what holds the stream up"
         ),
-        Warning::Grows { retained } => warn!(
+        Warning::Growing { retained } => warn!(
             stream,
             gib = retained >> 30,
             "the server keeps ever more WAL for this stream, until its disk is full: see untorn status for what holds it \

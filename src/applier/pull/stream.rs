@@ -1,8 +1,8 @@
-//! Pulling an open stream: records in, parts out to the tablets, reports out to the leader.
+//! Pulls an open stream: receives records, writes them to the tablets, and reports them to the leader.
 
 use super::pacing::{IdleReports, Pacing};
 use super::puller::{Puller, SessionEnd, drain_requested};
-use super::work::{HeldBytes, Staging, Storing, ToStage, store};
+use super::work::{ReservedBytes, Staging, Storing, ToStage, store};
 use crate::applier::exit::SessionError;
 use crate::applier::leader::{LeaderError, PullerId, Reported, StreamOpened, StreamState};
 use crate::applier::tablets::Tablet;
@@ -20,13 +20,12 @@ use tracing::info;
 
 /// An open stream that is being pulled.
 ///
-/// One loop, no task of its own for any part of it: while one run is being stored, the next gathers, and the reports of
-/// those before are on their way to the log.
+/// A single loop without subtasks pipelines the work: while one run is being stored, the next one accumulates, and the reports of earlier runs are in flight to the transaction log.
 pub(crate) struct Pull<'a> {
     puller: &'a Puller,
     opened: &'a StreamOpened,
     tablets: &'a [Tablet],
-    /// The run that gathers.
+    /// The run that is accumulating.
     router: BatchRouter,
     window: Window,
     storing: Storing<'a>,
@@ -34,9 +33,9 @@ pub(crate) struct Pull<'a> {
     reports: FuturesOrdered<BoxFuture<'a, Result<Reported, LeaderError>>>,
     pacing: Pacing,
     idle: IdleReports,
-    /// What the leader has the stream pause for.
+    /// The tablet or stream for which the leader has paused this stream.
     paused_for: Option<String>,
-    held: HeldBytes<'a>,
+    reserved: ReservedBytes<'a>,
     stream: Box<dyn Stream>,
 }
 
@@ -60,45 +59,45 @@ impl<'a> Pull<'a> {
             pacing: Pacing::new(),
             idle: IdleReports::new(),
             paused_for: None,
-            held: HeldBytes::new(puller),
+            reserved: ReservedBytes::new(puller),
             stream,
         }
     }
 
-    /// Pulls until the stream fails, or everything has drained as was asked.
+    /// Pulls until the stream fails or a requested drain completes.
     pub(crate) async fn run(mut self) -> Result<SessionEnd, SessionError> {
         let Puller { context, budget, backlog, index, .. } = self.puller;
         let mut draining = self.puller.draining.clone();
         loop {
             self.follow_leader().await?;
             let drain = *draining.borrow();
-            // Only while something may still join the run.
-            let gathers = !(drain || self.staging.is_full()) && self.has_room() && self.pacing.gathers();
-            if !gathers {
+            // Linger only while the run can still grow.
+            let lingers = !(drain || self.staging.is_full()) && self.has_capacity() && self.pacing.is_lingering();
+            if !lingers {
                 self.store_next();
             }
-            // A chunk that begins with a row to be filled waits until everything before it is stored.
+            // A chunk whose first row must be filled in waits until everything before it is stored.
             self.staging.begin_next(self.tablets, !self.storing.is_busy() && self.router.is_empty());
-            if drain && self.window.is_empty() && self.staging.is_over() {
+            if drain && self.window.is_empty() && self.staging.is_idle() {
                 return Ok(SessionEnd::Drained);
             }
             let (freed, stalls) = (budget.freed(), self.storing.stalls());
             let paused = self.paused_for.is_some();
-            let slowly = backlog.is_long() && self.pacing.is_paced();
+            let throttled = backlog.is_long() && self.pacing.is_paced();
             let may_pull =
-                !(drain || self.staging.is_full() || paused || slowly) && self.has_room() && budget.may_pull(*index);
+                !(drain || self.staging.is_full() || paused || throttled) && self.has_capacity() && budget.may_pull(*index);
             tokio::select! {
                 biased;
                 Some(stored) = &mut self.storing.job => self.on_stored(stored).await?,
                 Some(reported) = self.reports.next() => self.on_reported(reported?)?,
                 Some(staged) = &mut self.staging.job => {
-                    self.held.give_back(self.staging.end());
+                    self.reserved.release(self.staging.end());
                     staged?;
                 }
-                // A source that answers that nothing came must not put this off.
+                // Empty responses from the source must not postpone the idle report.
                 () = sleep_until(self.idle.until), if self.window.is_empty() && (may_pull || paused) => {
-                    if self.idle.is_news(self.stream.acknowledged()) {
-                        self.router.push_nothing();
+                    if self.idle.needs_report(self.stream.acknowledged()) {
+                        self.router.force_report();
                     }
                 }
                 event = self.stream.next(), if may_pull => match self.on_event(event) {
@@ -106,21 +105,21 @@ impl<'a> Pull<'a> {
                     Ok(Some(notice)) => self.notify(notice).await?,
                     Err(error) => return Err(self.report_stored().await.err().unwrap_or(error)),
                 },
-                () = sleep_until(self.pacing.gathers_until), if gathers => {}
+                () = sleep_until(self.pacing.linger_until), if lingers => {}
                 () = freed, if !may_pull => {}
-                () = backlog.shortened(), if slowly => {}
-                () = sleep_until(self.pacing.paced_until), if slowly => {}
+                () = backlog.shortened(), if throttled => {}
+                () = sleep_until(self.pacing.paced_until), if throttled => {}
                 () = context.woken() => {}
                 () = drain_requested(&mut draining), if !drain => {}
                 () = stalls, if self.storing.is_busy() => {
-                    self.storing.is_told();
+                    self.storing.mark_stalled();
                     self.report_state(StreamState::BackPressure { tablet: self.tablet_names() }).await?;
                 }
             }
         }
     }
 
-    /// Does what the transaction leader asked for: ends, pauses, or reports what the source does not know as running.
+    /// Follows the transaction leader's directives: ends the session, pauses, or reports transactions that are no longer running.
     async fn follow_leader(&mut self) -> Result<(), SessionError> {
         let context = &self.puller.context;
         if let Some(error) = context.take_end() {
@@ -132,18 +131,18 @@ impl<'a> Pull<'a> {
             let state = pause_for.map_or(StreamState::Running, |tablet| StreamState::BackPressure { tablet });
             self.report_state(state).await?;
         }
-        for transactions in context.take_not_running(self.router.passed()) {
+        for transactions in context.take_not_running(self.router.reached()) {
             self.router.push_not_running(transactions);
         }
         Ok(())
     }
 
-    /// Whether the run that gathers may grow.
-    fn has_room(&self) -> bool {
+    /// Whether the accumulating run may grow.
+    fn has_capacity(&self) -> bool {
         self.router.bytes() < BATCH_BYTES
     }
 
-    /// Begins to store the run that gathered, if none is being stored. What is being staged may belong to it.
+    /// Starts storing the accumulated run, unless a run is being stored or a chunk, which may belong to this run, is being staged.
     fn store_next(&mut self) {
         if !(self.storing.is_busy() || self.staging.is_busy())
             && self.window.may_store()
@@ -156,7 +155,7 @@ impl<'a> Pull<'a> {
         }
     }
 
-    /// A run is durable at its tablets: its report goes out.
+    /// Sends the report of a run that is now durable at its tablets.
     async fn on_stored(&mut self, stored: Result<RoutedRun, SessionError>) -> Result<(), SessionError> {
         let was_stalled = self.storing.end();
         let mut run = stored?;
@@ -171,28 +170,27 @@ impl<'a> Pull<'a> {
         self.window.acknowledged(acknowledged);
         run.report.acknowledged = acknowledged;
         self.reports.push_back(self.puller.leader.report(run.report));
-        self.idle.reports(acknowledged);
+        self.idle.record_report(acknowledged);
         self.note_positions();
         Ok(())
     }
 
-    /// A report is durable in the log: the source may forget what it covers.
+    /// Acknowledges a report that is now durable in the transaction log, so that the source may discard its records.
     fn on_reported(&mut self, reported: Reported) -> Result<(), SessionError> {
-        self.held
-            .give_back(self.window.reported(reported.checkpoint).map_err(|cause| SessionError::Retry(cause.into()))?);
+        self.reserved
+            .release(self.window.reported(reported.checkpoint).map_err(|cause| SessionError::Retry(cause.into()))?);
         self.stream.acknowledge(reported.acknowledge);
         self.note_positions();
         Ok(())
     }
 
-    /// Takes what the source sent into the run that gathers, or has it staged before anything else is pulled. Answers what is for
-    /// the leader.
+    /// Adds a source event to the accumulating run, or queues it for staging before anything else is pulled. Returns a notice that must go to the leader.
     fn on_event(&mut self, event: Result<StreamEvent, SourceError>) -> Result<Option<Notice>, SessionError> {
         let event = event?;
-        let answered_at = self.puller.clock.now();
+        let responded_at = self.puller.clock.now();
         self.puller.context.update_progress(|progress| {
-            progress.answered_at = answered_at;
-            // With a common clock, safe time says how late a stream is.
+            progress.responded_at = responded_at;
+            // With a common clock, safe time measures a stream's lag.
             if let StreamEvent::Batch(batch) = &event
                 && self.opened.commit_order != CommitOrder::CommonClock
             {
@@ -202,18 +200,18 @@ impl<'a> Pull<'a> {
         self.staging.next = match event {
             StreamEvent::Batch(batch) => {
                 self.count(batch.records.len(), batch.bytes);
-                self.held.take(batch.bytes);
-                self.pacing.took_batch(&batch);
+                self.reserved.acquire(batch.bytes);
+                self.pacing.record_batch(&batch);
                 self.window.received(batch.upto);
                 self.router.push(batch).map_err(SessionError::Stop)?;
-                let came_again = self.router.take_came_again();
-                (!came_again.is_empty()).then_some(ToStage::Dropped(came_again))
+                let resent = self.router.take_repeated_chunks();
+                (!resent.is_empty()).then_some(ToStage::Dropped(resent))
             }
             StreamEvent::Chunk(chunk) => {
                 self.count(chunk.writes.len(), chunk.bytes);
                 let bytes = chunk.bytes;
-                self.held.take(bytes);
-                self.pacing.took(bytes);
+                self.reserved.acquire(bytes);
+                self.pacing.record_bytes(bytes);
                 Some(ToStage::Chunk(self.router.chunk(chunk).map_err(|cause| SessionError::Stop(cause.into()))?, bytes))
             }
             StreamEvent::Dropped(dropped) => Some(ToStage::Dropped(self.router.dropped(dropped))),
@@ -231,13 +229,12 @@ impl<'a> Pull<'a> {
         }
         self.report_stored().await?;
         let puller = PullerId { stream: self.opened.stream, epoch: self.opened.puller };
-        self.router.learn(self.puller.leader.notify(puller, notice).await?.streams);
-        // The answer has what follows from it.
+        self.router.add_streams(self.puller.leader.notify(puller, notice).await?.streams);
+        // The reply carries the directives that result from the notice.
         Ok(self.report_state(StreamState::Running).await?)
     }
 
-    /// Has the log hear of all that is stored of a CDC service's stream. Whoever fixes the service may change what was not
-    /// taken, and the replica tablets would pass over what they hold already.
+    /// Reports everything that is stored of a CDC service's stream to the transaction log. An operator who fixes the service may change records that were not reported, and the replica tablets would skip those that they have already stored.
     async fn report_stored(&mut self) -> Result<(), SessionError> {
         while self.opened.commit_order == CommitOrder::CommonClock {
             tokio::select! {
@@ -250,7 +247,7 @@ impl<'a> Pull<'a> {
         Ok(())
     }
 
-    /// Tells the leader what the stream does. Not by a borrow of the stream, which one thread at a time may use.
+    /// Reports the stream's state to the leader. The future does not borrow `self`, because the stream is not `Sync`.
     fn report_state(&self, state: StreamState) -> impl Future<Output = Result<(), LeaderError>> + use<'a> {
         let (puller, opened) = (self.puller, self.opened);
         async move { puller.report_state(opened.stream, opened.puller, state).await }
@@ -271,7 +268,7 @@ impl<'a> Pull<'a> {
         });
     }
 
-    /// The tablets that the run in work goes to.
+    /// The names of the tablets that the current run is written to.
     fn tablet_names(&self) -> String {
         self.tablets.iter().map(|tablet| tablet.name.as_str()).collect::<Vec<_>>().join(", ")
     }

@@ -1,10 +1,10 @@
-//! The streams of this process: those of its configuration, and those that their services name.
+//! The streams of this process: the configured ones, and those that their CDC services announce.
 
 use super::context::StreamContext;
 use parking_lot::RwLock;
 use std::sync::Arc;
 
-/// Each stream at its place in the budget. A clone has the same streams.
+/// The streams, each at its index in the memory budget. Clones share the same list.
 #[derive(Clone)]
 pub(crate) struct Streams(Arc<RwLock<Vec<Option<Arc<StreamContext>>>>>);
 
@@ -13,31 +13,31 @@ impl Streams {
         Self(Arc::new(RwLock::new(configured.iter().cloned().map(Some).collect())))
     }
 
-    /// With their places; those of the configuration first, in its order.
-    pub(crate) fn placed(&self) -> Vec<(usize, Arc<StreamContext>)> {
-        self.0.read().iter().enumerate().filter_map(|(place, context)| Some((place, context.clone()?))).collect()
+    /// Returns the streams with their indexes, the configured ones first and in configuration order.
+    pub(crate) fn indexed(&self) -> Vec<(usize, Arc<StreamContext>)> {
+        self.0.read().iter().enumerate().filter_map(|(index, context)| Some((index, context.clone()?))).collect()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = Arc<StreamContext>> + use<> {
-        self.placed().into_iter().map(|(_, context)| context)
+        self.indexed().into_iter().map(|(_, context)| context)
     }
 
     pub(crate) fn named(&self, name: &str) -> Option<Arc<StreamContext>> {
         self.0.read().iter().flatten().find(|context| context.name == name).cloned()
     }
 
-    /// Answers its place.
+    /// Adds a stream and returns its index.
     pub(crate) fn add(&self, context: Arc<StreamContext>) -> usize {
-        let mut places = self.0.write();
-        let place = places.iter().position(Option::is_none).unwrap_or_else(|| {
-            places.push(None);
-            places.len() - 1
+        let mut entries = self.0.write();
+        let index = entries.iter().position(Option::is_none).unwrap_or_else(|| {
+            entries.push(None);
+            entries.len() - 1
         });
-        places[place] = Some(context);
-        place
+        entries[index] = Some(context);
+        index
     }
 
-    pub(crate) fn remove(&self, place: usize) {
-        self.0.write()[place] = None;
+    pub(crate) fn remove(&self, index: usize) {
+        self.0.write()[index] = None;
     }
 }

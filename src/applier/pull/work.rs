@@ -1,11 +1,11 @@
-//! What a pull has in work at the replica tablets: a run that is stored, chunks that are staged, and the bytes that it holds meanwhile.
+//! A pull's work in flight at the replica tablets: the run being stored, the chunks being staged, and the memory that they reserve.
 
 use super::pacing::after_ms;
 use super::puller::Puller;
 use crate::applier::exit::SessionError;
 use crate::applier::tablets::Tablet;
 use crate::flow::{RoutedChunk, RoutedRun};
-use crate::limits::STALL_SHOWS_AFTER_MS;
+use crate::limits::STALL_REPORTED_AFTER_MS;
 use crate::planted::{Bug, planted};
 use crate::record::ReplicaTabletId;
 use crate::tablet::{DropChunks, Stored};
@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep_until};
 #[derive(Default)]
 pub(crate) struct Storing<'a> {
     pub(crate) job: OptionFuture<BoxFuture<'a, Result<RoutedRun, SessionError>>>,
-    /// When it has taken so long that people are told.
+    /// When the write will be reported as stalled.
     stalls_at: Option<Instant>,
     is_stalled: bool,
 }
@@ -24,14 +24,14 @@ pub(crate) struct Storing<'a> {
 impl<'a> Storing<'a> {
     pub(crate) fn begin(&mut self, job: BoxFuture<'a, Result<RoutedRun, SessionError>>) {
         self.job = Some(job).into();
-        self.stalls_at = Some(after_ms(STALL_SHOWS_AFTER_MS));
+        self.stalls_at = Some(after_ms(STALL_REPORTED_AFTER_MS));
     }
 
     pub(crate) fn is_busy(&self) -> bool {
         self.stalls_at.is_some()
     }
 
-    /// Waits until it has taken too long, once.
+    /// Completes when the write has stalled, unless that was already reported.
     pub(crate) fn stalls(&self) -> impl Future<Output = ()> + use<> {
         let at = self.stalls_at.filter(|_| !self.is_stalled);
         async move {
@@ -42,12 +42,12 @@ impl<'a> Storing<'a> {
         }
     }
 
-    /// People are told that it stalls.
-    pub(crate) fn is_told(&mut self) {
+    /// Records that the stall was reported.
+    pub(crate) fn mark_stalled(&mut self) {
         self.is_stalled = true;
     }
 
-    /// It is over; whether people were told that it stalled.
+    /// Finishes the write, and returns whether it was reported as stalled.
     pub(crate) fn end(&mut self) -> bool {
         self.job = None.into();
         self.stalls_at = None;
@@ -55,15 +55,15 @@ impl<'a> Storing<'a> {
     }
 }
 
-/// What is said of a transaction that has not ended.
+/// A staging operation for a transaction that has not ended.
 pub(crate) enum ToStage {
-    /// About so many bytes.
+    /// A chunk and its approximate size.
     Chunk(RoutedChunk, usize),
     Dropped(Vec<(ReplicaTabletId, DropChunks)>),
 }
 
 impl ToStage {
-    fn is_to_be_filled(&self) -> bool {
+    fn needs_fill(&self) -> bool {
         matches!(self, Self::Chunk(chunk, _) if chunk.fill.is_some())
     }
 
@@ -79,13 +79,13 @@ impl ToStage {
     }
 }
 
-/// What is being staged, and what is next.
+/// The staging operation in progress, and the next one.
 #[derive(Default)]
 pub(crate) struct Staging<'a> {
     pub(crate) job: OptionFuture<BoxFuture<'a, Result<(), SessionError>>>,
-    /// The bytes of what is being staged.
+    /// The size of the operation in progress.
     busy: Option<usize>,
-    /// Nothing is pulled before it is its turn.
+    /// The queued operation. Nothing is pulled until it has started.
     pub(crate) next: Option<ToStage>,
 }
 
@@ -98,67 +98,66 @@ impl<'a> Staging<'a> {
         self.next.is_some()
     }
 
-    pub(crate) fn is_over(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         !self.is_busy() && !self.is_full()
     }
 
-    /// Begins with what is next, if it may: what is to be filled needs all that was stored before.
+    /// Starts the next operation if possible. A chunk with a row to fill in needs all earlier writes to be stored.
     pub(crate) fn begin_next(&mut self, tablets: &'a [Tablet], all_stored: bool) {
         if !self.is_busy()
-            && let Some(next) = self.next.take_if(|next| all_stored || !next.is_to_be_filled())
+            && let Some(next) = self.next.take_if(|next| all_stored || !next.needs_fill())
         {
             self.busy = Some(next.bytes());
             self.job = Some(next.stage(tablets)).into();
         }
     }
 
-    /// It is staged; how many bytes that were.
+    /// Finishes the operation in progress, and returns its size.
     pub(crate) fn end(&mut self) -> usize {
         self.job = None.into();
         self.busy.take().unwrap_or_default()
     }
 }
 
-/// Bytes that a stream holds of the shared budget; given back with the stream, however it ends.
-pub(crate) struct HeldBytes<'a> {
+/// The bytes that a stream has reserved from the shared budget. They are released on drop, however the stream ends.
+pub(crate) struct ReservedBytes<'a> {
     puller: &'a Puller,
     bytes: usize,
 }
 
-impl<'a> HeldBytes<'a> {
+impl<'a> ReservedBytes<'a> {
     pub(crate) fn new(puller: &'a Puller) -> Self {
         puller.context.set_pulled(true);
         Self { puller, bytes: 0 }
     }
 
-    pub(crate) fn take(&mut self, bytes: usize) {
+    pub(crate) fn acquire(&mut self, bytes: usize) {
         self.bytes += bytes;
-        self.puller.budget.take(self.puller.index, bytes);
+        self.puller.budget.acquire(self.puller.index, bytes);
     }
 
-    pub(crate) fn give_back(&mut self, bytes: usize) {
+    pub(crate) fn release(&mut self, bytes: usize) {
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
-        self.puller.budget.give_back(self.puller.index, bytes);
+        self.puller.budget.release(self.puller.index, bytes);
     }
 }
 
-impl Drop for HeldBytes<'_> {
+impl Drop for ReservedBytes<'_> {
     fn drop(&mut self) {
-        self.give_back(self.bytes);
+        self.release(self.bytes);
         self.puller.context.set_pulled(false);
     }
 }
 
-/// Stores a run's parts at their tablets, all at once. A part that was not answered, or not in order, ends the session:
-/// the next one begins with the marks that the tablets then hold, and the source sends again what is missing.
+/// Stores a run's parts at their tablets concurrently. A part that gets no response or is out of order ends the session. The next session starts from the tablets' watermarks, and the source resends what is missing.
 pub(crate) fn store<'a>(tablets: &'a [Tablet], mut run: RoutedRun) -> BoxFuture<'a, Result<RoutedRun, SessionError>> {
     Box::pin(async move {
         let parts = std::mem::take(&mut run.parts).into_iter().map(|(id, batch)| async move {
             let tablet = find(tablets, id)?;
-            let mark = batch.upto;
+            let watermark = batch.upto;
             match tablet.leader.write_provisional(batch).await {
-                Err(_) if planted(Bug::FailedWriteCounts) => Ok(Stored { mark, conflicts: Vec::new() }),
+                Err(_) if planted(Bug::FailedWriteCounts) => Ok(Stored { watermark, conflicts: Vec::new() }),
                 stored => stored.map_err(|error| tablet.session_error(&error)),
             }
         });
@@ -169,12 +168,12 @@ pub(crate) fn store<'a>(tablets: &'a [Tablet], mut run: RoutedRun) -> BoxFuture<
     })
 }
 
-/// Stages a chunk's parts, once its first row is filled if it must be.
+/// Stages a chunk's parts, after filling in its first row if necessary.
 fn stage(tablets: &[Tablet], mut chunk: RoutedChunk) -> BoxFuture<'_, Result<(), SessionError>> {
     Box::pin(async move {
         if let Some((id, request)) = chunk.fill.take() {
             let tablet = find(tablets, id)?;
-            chunk.filled(tablet.leader.fill(request).await.map_err(|error| tablet.session_error(&error))?);
+            chunk.set_filled_row(tablet.leader.fill(request).await.map_err(|error| tablet.session_error(&error))?);
         }
         let parts = chunk.parts.into_iter().map(|(id, chunk)| async move {
             let tablet = find(tablets, id)?;
@@ -184,7 +183,7 @@ fn stage(tablets: &[Tablet], mut chunk: RoutedChunk) -> BoxFuture<'_, Result<(),
     })
 }
 
-/// Throws staged chunks away.
+/// Discards staged chunks.
 fn drop_staged(
     tablets: &[Tablet],
     parts: Vec<(ReplicaTabletId, DropChunks)>,

@@ -1,4 +1,4 @@
-//! Carries decisions to one replica tablet.
+//! Delivers decisions to one replica tablet.
 
 use super::{ApplyQueue, QueuedDecisions, Tablet};
 use crate::applier::exit::{ExitReason, SessionError};
@@ -19,31 +19,31 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-/// One replica tablet's executor: hands it every decision in log order, one batch at a time, while the next one gathers.
+/// Sends every decision to one replica tablet in log order, one batch at a time, while the next batch accumulates.
 pub(crate) struct Executor {
     tablet: Tablet,
     queue: Arc<ApplyQueue>,
     leader: LeaderHandle,
     log_id: String,
     owner: Epoch,
-    /// Whether a key has one writer: no clock orders two.
+    /// Whether each key must have a single writer, because there is no common clock to order two.
     one_writer: bool,
     clock: Clock,
-    /// Decisions that the tablet is handed at once, but for those of one entry.
-    most: usize,
-    /// Decisions that the tablet has not applied durably: one that lost its memory is told again.
-    kept: VecDeque<Decided>,
-    /// How far the tablet has heard the log.
-    heard: LogPosition,
-    /// Where the log ended when this owner took it, until the tablet has answered: it cannot have heard more.
+    /// Maximum decisions per batch. The decisions of one entry are never split.
+    batch_limit: usize,
+    /// Decisions that the tablet has not applied durably. They are resent if the tablet restarts.
+    pending: VecDeque<Decided>,
+    /// The log position up to which the tablet has received decisions.
+    received: LogPosition,
+    /// The end of the log when this owner took over, until the tablet first responds. The tablet cannot have received more.
     inherited: Option<LogPosition>,
-    /// What the tablet has durably applied, by the log at first: it can never hold less (rule "map in the log").
+    /// The position that the tablet has durably applied, initially according to the log. It must never report less (rule "map in the log").
     applied: LogPosition,
-    /// A batch up to here was refused, and it is not known which of its entries.
+    /// A batch up to this position was refused, and the entry that caused it is not known yet.
     search_through: LogPosition,
     /// The entry whose decisions the tablet refused.
     refused: Option<LogPosition>,
-    /// Parts of tables that lack rows which a copy brings, and up to where in the log they may.
+    /// Table parts that lack rows until a copy arrives, each with the log position up to which that is allowed.
     awaited: Vec<(TableId, SourceTabletId, LogPosition)>,
 }
 
@@ -66,9 +66,9 @@ impl Executor {
             owner,
             one_writer: state.commit_order != CommitOrder::CommonClock,
             clock: host.clock.clone(),
-            most: host.apply_batch,
-            kept: VecDeque::new(),
-            heard: LogPosition(0),
+            batch_limit: host.apply_batch,
+            pending: VecDeque::new(),
+            received: LogPosition(0),
             inherited: Some(coordinator.durable()),
             search_through: LogPosition(0),
             refused: None,
@@ -83,17 +83,17 @@ impl Executor {
         loop {
             let (cause, wait) = match self.session(&mut backoff).await {
                 Ok(()) => return Ok(()),
-                Err(SessionError::Ended(ended)) => return Err(ended),
-                // What only somebody can mend is tried again, too: so it goes on by itself once it is mended.
+                Err(SessionError::Exit(exit)) => return Err(exit),
+                // Errors that need an operator are retried too, so that the tablet resumes by itself once they are fixed.
                 Err(SessionError::Retry(cause) | SessionError::Fenced(cause)) => ((cause, false), backoff.next_wait()),
                 Err(SessionError::Stop(cause)) => ((cause, true), backoff.next_wait()),
-                // The leader says which streams stand still for a decision that is refused.
-                Err(SessionError::StandStill(cause) | SessionError::LacksRow(_, cause)) => {
+                // The leader determines which streams a refused decision blocks.
+                Err(SessionError::Blocked(cause) | SessionError::LacksRow(_, cause)) => {
                     ((cause, false), backoff.next_wait())
                 }
             };
-            // Once, not at every attempt.
-            if self.queue.hold(&self.tablet.name, Some(cause.clone())) {
+            // Log the cause once, not at every attempt.
+            if self.queue.set_failure(&self.tablet.name, Some(cause.clone())) {
                 warn!(tablet = %self.tablet.name, cause = %cause.0, "the replica tablet cannot apply transactions");
             }
             tokio::select! {
@@ -103,58 +103,58 @@ impl Executor {
         }
     }
 
-    /// Hands decisions over until there are no more, or the tablet does not take them.
+    /// Sends decisions until the queue is closed and empty, or the tablet fails.
     async fn session(&mut self, backoff: &mut Backoff) -> Result<(), SessionError> {
         self.announce().await?;
         self.search_through = LogPosition(0);
-        let mut synced = Instant::now();
+        let mut synced_at = Instant::now();
         loop {
-            let gathered = self.queue.take_into(&mut self.kept);
-            self.queue.set_unheard(self.kept.len() - self.kept_through(self.heard));
-            if gathered.through > self.heard {
-                if self.apply(&gathered, backoff).await? {
-                    synced = Instant::now();
+            let queued = self.queue.take_into(&mut self.pending);
+            self.queue.set_undelivered(self.pending.len() - self.pending_through(self.received));
+            if queued.through > self.received {
+                if self.apply(&queued, backoff).await? {
+                    synced_at = Instant::now();
                 }
-                if synced.elapsed() < Duration::from_millis(SYNC_AT_LEAST_EVERY_MS) {
+                if synced_at.elapsed() < Duration::from_millis(SYNC_AT_LEAST_EVERY_MS) {
                     continue;
                 }
-            } else if self.kept.is_empty() {
-                self.release_hold();
-                if gathered.closing {
+            } else if self.pending.is_empty() {
+                self.clear_failure();
+                if queued.closing {
                     return Ok(());
                 }
                 tokio::select! {
                     biased;
-                    () = self.queue.moved() => {}
+                    () = self.queue.changed() => {}
                     () = sleep(Duration::from_millis(ANNOUNCE_AGAIN_MS)) => self.announce().await?,
                 }
                 continue;
-            } else if !gathered.closing {
+            } else if !queued.closing {
                 tokio::select! {
                     biased;
-                    () = self.queue.moved() => continue,
+                    () = self.queue.changed() => continue,
                     () = sleep(Duration::from_millis(SYNC_AFTER_MS)) => {}
                 }
             }
-            synced = Instant::now();
-            if !self.kept.is_empty() {
-                let Applied { heard, applied } =
+            synced_at = Instant::now();
+            if !self.pending.is_empty() {
+                let Applied { received: heard, applied } =
                     self.tablet.leader.sync().await.map_err(|error| self.session_error(&error))?;
                 if !planted(Bug::HeardIsAssumed) {
-                    self.heard = heard;
+                    self.received = heard;
                 }
                 self.on_applied(applied).await?;
             }
         }
     }
 
-    /// Hands the next batch over. Whether the tablet has durably applied more than before.
-    async fn apply(&mut self, gathered: &QueuedDecisions, backoff: &mut Backoff) -> Result<bool, SessionError> {
-        let most = if self.heard < self.search_through { 0 } else { self.most };
+    /// Sends the next batch. Returns whether the tablet's durably applied position advanced.
+    async fn apply(&mut self, queued: &QueuedDecisions, backoff: &mut Backoff) -> Result<bool, SessionError> {
+        let batch_limit = if self.received < self.search_through { 0 } else { self.batch_limit };
         let mut batch = ApplyBatch {
             one_writer: self.one_writer,
-            awaited: self.may_lack(),
-            ..batch(self.owner, &self.kept, self.heard, gathered, most)
+            awaited: self.incomplete_parts(),
+            ..batch(self.owner, &self.pending, self.received, queued, batch_limit)
         };
         if !self.one_writer && !batch.awaited.is_empty() {
             batch.safe = None;
@@ -163,18 +163,18 @@ impl Executor {
         match self.tablet.leader.apply(batch).await {
             Ok(applied) => {
                 backoff.reset();
-                self.count(applied.heard);
-                self.heard = applied.heard;
-                let durable = if planted(Bug::DroppedWhenHeard) { applied.heard } else { applied.applied };
-                let more = self.on_applied(durable).await?;
-                if self.refused.take_if(|refused| *refused <= applied.heard).is_some() {
+                self.record_latency(applied.received);
+                self.received = applied.received;
+                let durable = if planted(Bug::DroppedWhenHeard) { applied.received } else { applied.applied };
+                let advanced = self.on_applied(durable).await?;
+                if self.refused.take_if(|refused| *refused <= applied.received).is_some() {
                     self.leader.applied(self.tablet.id, applied).await;
                 }
-                self.release_hold();
-                return Ok(more);
+                self.clear_failure();
+                return Ok(advanced);
             }
-            // Entry by entry the one is found that it refuses.
-            Err(TabletError::Refused(_) | TabletError::LacksRow { .. })
+            // Retry entry by entry to find the one that the tablet refuses.
+            Err(TabletError::Refused(_) | TabletError::MissingRow { .. })
                 if first.is_some_and(|first| first < through) =>
             {
                 self.search_through = through;
@@ -182,8 +182,8 @@ impl Executor {
             Err(error @ (TabletError::Refused(_) | TabletError::RefusedCopies(_))) => {
                 return Err(self.refuse(through, None, error.problem(&self.tablet.name)).await);
             }
-            Err(TabletError::LacksRow { stream, table, key }) => {
-                if let Some(cause) = self.without_copy(stream, table, &key).await? {
+            Err(TabletError::MissingRow { stream, table, key }) => {
+                if let Some(cause) = self.manual_copy_cause(stream, table, &key).await? {
                     return Err(self.refuse(through, None, cause.into()).await);
                 }
                 self.await_copy(stream, table, &key).await?;
@@ -193,25 +193,25 @@ impl Executor {
                 self.queue.refuse(*write);
                 return Err(refused);
             }
-            // It holds less than before when it started again, and more when an answer was lost.
-            Err(TabletError::HeardOther { heard, .. }) => {
-                self.heard = if planted(Bug::HeardIsAssumed) { gathered.through } else { heard };
-                self.check(heard)?;
+            // The tablet has less than expected after a restart, and more after a lost response.
+            Err(TabletError::ApplyOutOfOrder { received: heard, .. }) => {
+                self.received = if planted(Bug::HeardIsAssumed) { queued.through } else { heard };
+                self.check_not_lost(heard)?;
             }
             Err(error) => return Err(self.session_error(&error)),
         }
         Ok(false)
     }
 
-    /// With a common clock no copy comes by itself. Why the tablet must wait, unless somebody has asked for one.
-    async fn without_copy(
+    /// With a common clock, copies are not started automatically. Returns why the tablet must wait, unless an operator has requested a copy.
+    async fn manual_copy_cause(
         &self,
         stream: SourceTabletId,
         table: TableId,
         key: &str,
     ) -> Result<Option<String>, SessionError> {
         let key = key.to_owned();
-        let asked = self.leader.query(move |coordinator, _| {
+        let response = self.leader.query(move |coordinator, _| {
             let (state, name) = (coordinator.state(), coordinator.state().stream_name(stream));
             let table = state.tables.get(table).map_or("?", |table| &table.name);
             (state.commit_order == CommitOrder::CommonClock && !state.generation.is_joining()).then(|| {
@@ -221,13 +221,13 @@ impl Executor {
                 )
             })
         });
-        asked.await.map_err(|error| SessionError::Retry(error.to_string().into()))
+        response.await.map_err(|error| SessionError::Retry(error.to_string().into()))
     }
 
-    /// A changed row is not at the tablet: its table is copied again, and may lack rows until then.
+    /// Handles a changed row that the tablet lacks: its table is copied again, and may lack rows until then.
     async fn await_copy(&mut self, stream: SourceTabletId, table: TableId, key: &str) -> Result<(), SessionError> {
-        let asked = self.leader.ask(|reply| LeaderCommand::LacksRow { stream, table, reply }).await;
-        let until = asked.map_err(|error| SessionError::Retry(error.to_string().into()))?;
+        let response = self.leader.request(|reply| LeaderCommand::LacksRow { stream, table, reply }).await;
+        let until = response.map_err(|error| SessionError::Retry(error.to_string().into()))?;
         if self.awaited.contains(&(table, stream, until)) {
             return Err(SessionError::Stop(
                 format!(
@@ -242,32 +242,31 @@ impl Executor {
         Ok(())
     }
 
-    /// The tablet takes decisions, unless it refused one that is still to come.
-    fn release_hold(&self) {
-        if self.refused.is_none() && self.queue.hold(&self.tablet.name, None) {
+    /// Clears the tablet's failure, unless a decision that it refused is still pending.
+    fn clear_failure(&self) {
+        if self.refused.is_none() && self.queue.set_failure(&self.tablet.name, None) {
             info!(tablet = %self.tablet.name, "the replica tablet takes decisions again");
         }
     }
 
-    /// How many of the kept decisions lie at or below a position.
-    fn kept_through(&self, position: LogPosition) -> usize {
-        self.kept.partition_point(|decided| decided.position <= position)
+    /// Returns the number of pending decisions at or before a position.
+    fn pending_through(&self, position: LogPosition) -> usize {
+        self.pending.partition_point(|decided| decided.position <= position)
     }
 
-    /// The parts of tables that may lack rows in what the tablet has not heard.
-    fn may_lack(&mut self) -> Vec<(TableId, SourceTabletId)> {
-        let heard = self.heard;
-        self.awaited.retain(|(.., until)| *until > heard);
+    /// Returns the table parts that may lack rows for the decisions that the tablet has not received yet.
+    fn incomplete_parts(&mut self) -> Vec<(TableId, SourceTabletId)> {
+        let received = self.received;
+        self.awaited.retain(|(.., until)| *until > received);
         self.awaited.iter().map(|(table, stream, _)| (*table, *stream)).collect()
     }
 
-    /// Counts how long it took until the decisions up to here were visible, once for a transaction: at its first replica
-    /// tablet.
-    fn count(&self, through: LogPosition) {
+    /// Records the commit-to-visible latency of the decisions up to this position, once per transaction: at its first replica tablet.
+    fn record_latency(&self, through: LogPosition) {
         let now = self.clock.now();
         let visible = histogram!(COMMIT_TO_VISIBLE);
-        let (from, to) = (self.kept_through(self.heard), self.kept_through(through.max(self.heard)));
-        for Decided { work, .. } in self.kept.range(from..to) {
+        let (from, to) = (self.pending_through(self.received), self.pending_through(through.max(self.received)));
+        for Decided { work, .. } in self.pending.range(from..to) {
             if let Work::Commit { time, tablets, .. } = work
                 && tablets.first() == Some(&self.tablet.id)
             {
@@ -276,73 +275,73 @@ impl Executor {
         }
     }
 
-    /// Announces this owner, and learns how far the tablet has heard the log.
+    /// Announces this owner to the tablet, and learns how much of the log the tablet has received.
     async fn announce(&mut self) -> Result<(), SessionError> {
         let tablet = self.tablet.id;
-        // Read first: the tablet stores more meanwhile, and never less.
-        let look = self.leader.query(move |coordinator, _| {
+        // Read the log's state first. Meanwhile the tablet can only store more, never less.
+        let query = self.leader.query(move |coordinator, _| {
             let state = coordinator.state();
             (state.stored_at(tablet), state.position)
         });
-        let (stored, end) = look.await.map_err(|error| SessionError::Retry(error.to_string().into()))?;
+        let (stored, end) = query.await.map_err(|error| SessionError::Retry(error.to_string().into()))?;
         let announced = self.tablet.leader.announce(&self.log_id, self.tablet.id, self.owner).await;
         let announced = announced.map_err(|error| self.session_error(&error))?;
         let end = self.inherited.unwrap_or(end);
-        if announced.heard > end {
-            // What the log decides from here on would be taken for something that the tablet has.
+        if announced.received > end {
+            // The tablet would mistake new decisions for ones that it already has.
             return Err(SessionError::Stop(format!(
                 "replica tablet {} has heard the log up to {}, and the log ends at {end}: it is an older copy; bring the newest \
                  one back, or set up the replica again from a new copy",
-                self.tablet.name, announced.heard
+                self.tablet.name, announced.received
             ).into()));
         }
         self.inherited = None;
         for (name, stream, logged) in stored {
-            // A decision about writes that are gone would be taken for one that was carried out before.
-            let mark = announced.marks.iter().find(|mark| mark.stream == stream).map_or(OpId::ZERO, |mark| mark.stored);
-            self.tablet.check_mark(&name, mark, logged)?;
+            // The tablet would mistake a decision about lost writes for one that it has already applied.
+            let watermark = announced.watermarks.iter().find(|mark| mark.stream == stream).map_or(OpId::ZERO, |mark| mark.stored);
+            self.tablet.check_watermark(&name, watermark, logged)?;
         }
         self.on_applied(announced.applied).await?;
-        self.heard = match self.kept.back() {
-            Some(last) if planted(Bug::HeardIsAssumed) => last.position.max(announced.heard),
-            _ => announced.heard,
+        self.received = match self.pending.back() {
+            Some(last) if planted(Bug::HeardIsAssumed) => last.position.max(announced.received),
+            _ => announced.received,
         };
         Ok(())
     }
 
-    /// The tablet has durably applied the log up to here: what lies below need not be kept. Whether that is news.
+    /// Drops the pending decisions up to a position that the tablet has durably applied. Returns whether that position advanced.
     async fn on_applied(&mut self, applied: LogPosition) -> Result<bool, SessionError> {
-        self.check(applied)?;
-        self.kept.drain(..self.kept_through(applied));
-        let news = applied > self.applied;
-        if news {
+        self.check_not_lost(applied)?;
+        self.pending.drain(..self.pending_through(applied));
+        let advanced = applied > self.applied;
+        if advanced {
             self.applied = applied;
-            self.leader.applied(self.tablet.id, Applied { heard: applied, applied }).await;
+            self.leader.applied(self.tablet.id, Applied { received: applied, applied }).await;
         }
-        Ok(news)
+        Ok(advanced)
     }
 
-    fn check(&self, held: LogPosition) -> Result<(), SessionError> {
-        if held >= self.applied {
+    fn check_not_lost(&self, position: LogPosition) -> Result<(), SessionError> {
+        if position >= self.applied {
             return Ok(());
         }
         Err(self
             .tablet
-            .lost(format!("it holds the log up to {held} only, but had durably applied it up to {}", self.applied)))
+            .data_loss_error(format!("it holds the log up to {position} only, but had durably applied it up to {}", self.applied)))
     }
 
-    /// The tablet refuses an entry's decisions, or one transaction of it.
+    /// Reports that the tablet refuses an entry's decisions, or one of its transactions.
     async fn refuse(&mut self, at: LogPosition, transaction: Option<TransactionId>, cause: Problem) -> SessionError {
         let cause = cause.at(&Server::tablet(&self.tablet.name));
         self.refused = Some(at);
         self.leader.refused(self.tablet.id, at, transaction, cause.clone()).await;
-        SessionError::StandStill(cause)
+        SessionError::Blocked(cause)
     }
 
-    /// What an error means for this owner: a tablet that has seen a higher epoch ends it.
+    /// Converts a tablet error for this owner. If the tablet has seen a higher epoch, the applier must exit.
     fn session_error(&self, error: &TabletError) -> SessionError {
         match error {
-            TabletError::Fenced { held } => SessionError::Ended(ExitReason::Fenced(format!(
+            TabletError::Fenced { epoch: held } => SessionError::Exit(ExitReason::Fenced(format!(
                 "replica tablet {} has seen owner epoch {held}, this one's is {}",
                 self.tablet.name, self.owner
             ))),
@@ -351,26 +350,26 @@ impl Executor {
     }
 }
 
-/// What follows `heard`, cut at a position so that one call stays short: about `most` decisions, or one entry's.
+/// Builds the batch that follows `received`. It ends at an entry boundary, and has about `batch_limit` decisions or one entry's, so that the call stays short.
 fn batch(
     owner: Epoch,
-    kept: &VecDeque<Decided>,
-    heard: LogPosition,
-    gathered: &QueuedDecisions,
-    most: usize,
+    pending: &VecDeque<Decided>,
+    received: LogPosition,
+    queued: &QueuedDecisions,
+    batch_limit: usize,
 ) -> ApplyBatch {
-    let from = kept.partition_point(|decided| decided.position <= heard);
-    let (mut to, mut through, mut safe) = (kept.len(), gathered.through, gathered.safe);
-    if let Some(last) = kept.get(from + most) {
+    let from = pending.partition_point(|decided| decided.position <= received);
+    let (mut to, mut through, mut safe) = (pending.len(), queued.through, queued.safe);
+    if let Some(last) = pending.get(from + batch_limit) {
         through = last.position;
-        to = kept.partition_point(|decided| decided.position <= through);
+        to = pending.partition_point(|decided| decided.position <= through);
     }
-    if to < kept.len() {
-        // It rests on decisions that this batch leaves out: the tablet's own WAL would promise too much.
+    if to < pending.len() {
+        // The safe point depends on decisions that this batch omits, so the tablet's own WAL would promise too much.
         safe = None;
     }
-    let work = kept.range(from..to).cloned().collect();
-    ApplyBatch { owner, follows: heard, through, safe, one_writer: false, awaited: Vec::new(), work }
+    let work = pending.range(from..to).cloned().collect();
+    ApplyBatch { owner, follows: received, through, safe, one_writer: false, awaited: Vec::new(), work }
 }
 
 #[cfg(test)]
@@ -381,16 +380,16 @@ mod tests {
     use crate::record::HybridTime;
 
     #[test]
-    fn a_batch_that_is_cut_does_not_tell_a_safe_time_that_it_has_not_reached() {
+    fn a_truncated_batch_carries_no_safe_time() {
         let last = APPLY_BATCH_DECISIONS as u64 + 10;
         let decided = |at| Decided { position: LogPosition(at), work: Work::Discard { branches: Vec::new() } };
-        let kept: VecDeque<_> = (1..=last).map(decided).collect();
+        let pending: VecDeque<_> = (1..=last).map(decided).collect();
         let safe = Some(ReadPoint { position: LogPosition(last), time: HybridTime::from_micros(100) });
-        let gathered = QueuedDecisions { through: LogPosition(last), safe, ..QueuedDecisions::default() };
-        let first = batch(Epoch(1), &kept, LogPosition(0), &gathered, APPLY_BATCH_DECISIONS);
+        let queued = QueuedDecisions { through: LogPosition(last), safe, ..QueuedDecisions::default() };
+        let first = batch(Epoch(1), &pending, LogPosition(0), &queued, APPLY_BATCH_DECISIONS);
         assert_eq!((first.work.len() as u64, first.safe), (first.through.0, None));
-        assert!(first.through < gathered.through);
-        let rest = batch(Epoch(1), &kept, first.through, &gathered, APPLY_BATCH_DECISIONS);
-        assert_eq!((rest.through, rest.safe), (gathered.through, safe));
+        assert!(first.through < queued.through);
+        let rest = batch(Epoch(1), &pending, first.through, &queued, APPLY_BATCH_DECISIONS);
+        assert_eq!((rest.through, rest.safe), (queued.through, safe));
     }
 }

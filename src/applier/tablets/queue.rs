@@ -1,4 +1,4 @@
-//! Decisions on their way from the transaction leader to one replica tablet.
+//! The queue of decisions from the transaction leader to one replica tablet.
 
 use crate::coordinator::{Decided, ReadPoint};
 use crate::problem::Problem;
@@ -8,122 +8,122 @@ use parking_lot::Mutex;
 use std::collections::VecDeque;
 use tokio::sync::{Notify, watch};
 
-/// At most the machine's window of them.
+/// The decisions queued for one replica tablet. The coordinator's apply window bounds their number.
 #[derive(Debug, Default)]
 pub(crate) struct ApplyQueue {
     state: Mutex<QueuedDecisions>,
-    moved: Notify,
-    /// Set by the executor while the tablet does not take decisions; status and explain show it.
-    held: watch::Sender<Option<Hold>>,
-    /// A transaction that the tablet refuses, from the call that met it to the executor's next word.
+    changed: Notify,
+    /// Set by the executor while the tablet does not accept decisions. `status` and `explain` display it.
+    failure: watch::Sender<Option<ApplyFailure>>,
+    /// A write that the tablet refused, stored between the failed call and the executor's next `set_failure`.
     refused: Mutex<Option<RefusedWrite>>,
-    again: Notify,
-    /// Decisions that were handed over, and that the tablet has not heard.
-    unheard: watch::Sender<usize>,
+    retry: Notify,
+    /// The number of queued decisions that the tablet has not received.
+    undelivered: watch::Sender<usize>,
 }
 
-/// Why a replica tablet does not take decisions.
+/// Why a replica tablet does not accept decisions.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Hold {
+pub struct ApplyFailure {
     pub tablet: String,
     pub cause: Problem,
-    /// It takes nothing at all until somebody mends it. Where it refuses a decision, the leader knows which streams stop.
+    /// Whether the tablet accepts nothing at all until an operator fixes it. If it only refuses a decision, the leader knows which streams stop.
     pub stopped: bool,
-    /// The write that it refuses, if that is it.
+    /// The refused write, if that is the cause.
     pub refused: Option<RefusedWrite>,
 }
 
-/// What gathered while the tablet was busy.
+/// The decisions that accumulated while the tablet was busy.
 #[derive(Debug, Default)]
 pub(crate) struct QueuedDecisions {
-    /// The decisions, positions rising.
+    /// The decisions, in log order.
     pub(crate) work: VecDeque<Decided>,
-    /// Every decision at or below this one that concerns the tablet was handed over.
+    /// Every decision for this tablet at or before this position has been queued.
     pub(crate) through: LogPosition,
-    /// The newest safe point at or below `through`.
+    /// The newest safe read point at or before `through`.
     pub(crate) safe: Option<ReadPoint>,
-    /// No more will come.
+    /// The queue is closed: no more decisions will arrive.
     pub(crate) closing: bool,
 }
 
 impl ApplyQueue {
-    /// Hands decisions over, all of them up to `through`.
+    /// Enqueues decisions, which must be all those up to `through`.
     pub(crate) fn hand_over(&self, work: &mut Vec<Decided>, through: LogPosition, safe: Option<ReadPoint>) {
         let mut state = self.state.lock();
         if work.is_empty() && state.through == through {
             return;
         }
-        self.unheard.send_modify(|unheard| *unheard += work.len());
+        self.undelivered.send_modify(|undelivered| *undelivered += work.len());
         state.work.extend(work.drain(..));
         state.through = through;
         state.safe = safe;
         drop(state);
-        self.moved.notify_one();
+        self.changed.notify_one();
     }
 
-    /// No more will come: the executor ends once the tablet has applied everything durably.
+    /// Closes the queue. The executor exits once the tablet has durably applied everything.
     pub(crate) fn close(&self) {
         self.state.lock().closing = true;
-        self.moved.notify_one();
+        self.changed.notify_one();
     }
 
-    /// Moves everything that gathered behind `kept`.
-    pub(crate) fn take_into(&self, kept: &mut VecDeque<Decided>) -> QueuedDecisions {
+    /// Moves all queued decisions to the end of `pending`.
+    pub(crate) fn take_into(&self, pending: &mut VecDeque<Decided>) -> QueuedDecisions {
         let mut state = self.state.lock();
-        kept.append(&mut state.work);
+        pending.append(&mut state.work);
         QueuedDecisions { work: VecDeque::new(), ..*state }
     }
 
-    /// The tablet has not heard so many of the decisions that were taken.
-    pub(crate) fn set_unheard(&self, left: usize) {
+    /// Records how many of the dequeued decisions the tablet has not received.
+    pub(crate) fn set_undelivered(&self, count: usize) {
         let state = self.state.lock();
-        self.unheard.send_replace(left + state.work.len());
+        self.undelivered.send_replace(count + state.work.len());
     }
 
-    /// Decisions that the tablet has not heard, where it takes any.
-    pub(crate) fn unheard(&self) -> usize {
-        if self.held.borrow().is_some() { 0 } else { *self.unheard.borrow() }
+    /// Returns the number of decisions that the tablet has not received, or 0 while it is failing.
+    pub(crate) fn undelivered(&self) -> usize {
+        if self.failure.borrow().is_some() { 0 } else { *self.undelivered.borrow() }
     }
 
-    /// Waits until no more than so many are left that the tablet has not heard.
-    pub(crate) async fn wait_for_unheard(&self, left: usize) {
-        // The sender lives as long as this.
-        self.unheard.subscribe().wait_for(|unheard| *unheard <= left).await.ok();
+    /// Waits until at most `limit` decisions are undelivered.
+    pub(crate) async fn wait_for_undelivered(&self, limit: usize) {
+        // This cannot fail, because `self` owns the sender.
+        self.undelivered.subscribe().wait_for(|undelivered| *undelivered <= limit).await.ok();
     }
 
-    /// Waits until something was handed over.
-    pub(crate) async fn moved(&self) {
-        self.moved.notified().await;
+    /// Waits until decisions are enqueued or the queue is closed.
+    pub(crate) async fn changed(&self) {
+        self.changed.notified().await;
     }
 
-    /// Says why the tablet does not take decisions, or that it does; whether that is news.
-    pub(crate) fn hold(&self, tablet: &str, trouble: Option<(Problem, bool)>) -> bool {
+    /// Sets or clears the reason why the tablet does not accept decisions. Returns whether it changed.
+    pub(crate) fn set_failure(&self, tablet: &str, problem: Option<(Problem, bool)>) -> bool {
         let refused = self.refused.lock().take();
-        let hold = trouble.map(|(cause, stopped)| Hold { tablet: tablet.to_owned(), cause, stopped, refused });
-        self.held.send_if_modified(|held| {
-            let news = *held != hold;
-            *held = hold;
-            news
+        let failure = problem.map(|(cause, stopped)| ApplyFailure { tablet: tablet.to_owned(), cause, stopped, refused });
+        self.failure.send_if_modified(|current| {
+            let changed = *current != failure;
+            *current = failure;
+            changed
         })
     }
 
-    /// The tablet refuses this write.
+    /// Records that the tablet refuses this write.
     pub(crate) fn refuse(&self, write: RefusedWrite) {
         *self.refused.lock() = Some(write);
     }
 
-    /// Why the tablet does not take decisions, if it does not.
-    pub(crate) fn hold_now(&self) -> Option<Hold> {
-        self.held.borrow().clone()
+    /// Returns why the tablet does not accept decisions, if it does not.
+    pub(crate) fn failure(&self) -> Option<ApplyFailure> {
+        self.failure.borrow().clone()
     }
 
-    /// What the tablet refused is to be tried at once.
+    /// Requests an immediate retry of what the tablet refused.
     pub(crate) fn request_retry(&self) {
-        self.again.notify_one();
+        self.retry.notify_one();
     }
 
     /// Waits for [`Self::request_retry`].
     pub(crate) async fn retry_requested(&self) {
-        self.again.notified().await;
+        self.retry.notified().await;
     }
 }

@@ -1,4 +1,4 @@
-//! The replica tablets of the configuration, and those of the log's map.
+//! The configured replica tablets, and those in the transaction log's map.
 
 use crate::applier::exit::SessionError;
 use crate::coordinator::TabletMap;
@@ -7,61 +7,60 @@ use crate::record::{OpId, ReplicaTabletId, SourceTabletId};
 use crate::tablet::{TabletError, TabletLeader};
 use std::sync::Arc;
 
-/// A replica tablet of the configuration.
+/// A configured replica tablet.
 #[derive(Clone)]
 pub struct NamedTablet {
     pub name: String,
-    /// The first key that it holds, where the map is cut by key ranges.
+    /// The tablet's first key, if the map is partitioned by key range.
     pub from_key: Option<Vec<u8>>,
-    /// Where its leader is reached.
+    /// The handle to the tablet's leader.
     pub leader: Arc<dyn TabletLeader>,
 }
 
-/// The replica tablets of the configuration, and where they live.
+/// The configured replica tablets, and whether they run in this process.
 #[derive(Clone)]
 pub struct Tablets {
     named: Arc<[NamedTablet]>,
-    here: bool,
+    in_process: bool,
 }
 
-/// One replica tablet under the log's number.
+/// A replica tablet with its ID in the transaction log.
 #[derive(Clone)]
 pub(crate) struct Tablet {
     pub(crate) id: ReplicaTabletId,
     pub(crate) name: String,
     pub(crate) leader: Arc<dyn TabletLeader>,
-    here: bool,
-    /// The names of streams, where an error may speak of one.
+    in_process: bool,
+    /// The names of the streams, for error messages.
     streams: Arc<[(String, SourceTabletId)]>,
 }
 
 impl Tablets {
-    /// Tablets in the map's order. `here` says whether they live in this process, which must end when one's storage fails.
+    /// Takes the tablets in the map's order. `in_process` is whether they run in this process, which must exit if a tablet's storage fails.
     #[must_use]
-    pub fn new(tablets: impl IntoIterator<Item = NamedTablet>, here: bool) -> Self {
-        Self { named: tablets.into_iter().collect(), here }
+    pub fn new(tablets: impl IntoIterator<Item = NamedTablet>, in_process: bool) -> Self {
+        Self { named: tablets.into_iter().collect(), in_process }
     }
 
-    /// Whether they live in this process, and not at tablet servers.
-    pub(crate) fn are_here(&self) -> bool {
-        self.here
+    /// Whether the tablets run in this process rather than on tablet servers.
+    pub(crate) fn are_in_process(&self) -> bool {
+        self.in_process
     }
 
-    /// The tablets of the configuration.
     pub(crate) fn named(&self) -> &[NamedTablet] {
         &self.named
     }
 
-    /// The map that the configuration asks for: names, and first keys where it is cut by ranges.
-    pub(crate) fn cut(&self) -> Vec<(String, Option<Vec<u8>>)> {
+    /// Returns the map that the configuration specifies: the names, and the first keys if it is partitioned by range.
+    pub(crate) fn partitioning(&self) -> Vec<(String, Option<Vec<u8>>)> {
         self.named.iter().map(|tablet| (tablet.name.clone(), tablet.from_key.clone())).collect()
     }
 
-    /// The tablets of a map, in its order.
+    /// Returns the tablets of a map, in its order.
     ///
     /// # Errors
-    /// The map names a tablet that the configuration does not.
-    pub(crate) fn of(&self, map: &TabletMap) -> Result<Vec<Tablet>, Problem> {
+    /// The map names a tablet that is not in the configuration.
+    pub(crate) fn resolve(&self, map: &TabletMap) -> Result<Vec<Tablet>, Problem> {
         let tablets = map.tablets.iter().map(|mapped| {
             let named = self.named.iter().find(|named| named.name == mapped.name).ok_or_else(|| {
                 format!(
@@ -71,39 +70,36 @@ impl Tablets {
                 )
             })?;
             let (name, leader) = (mapped.name.clone(), Arc::clone(&named.leader));
-            Ok(Tablet { id: mapped.id, name, leader, here: self.here, streams: Arc::default() })
+            Ok(Tablet { id: mapped.id, name, leader, in_process: self.in_process, streams: Arc::default() })
         });
         tablets.collect()
     }
 }
 
 impl Tablet {
-    /// The same, which knows streams by name.
-    pub(crate) fn knowing(self, streams: &Arc<[(String, SourceTabletId)]>) -> Self {
+    /// Adds the names of the streams, for error messages.
+    pub(crate) fn with_stream_names(self, streams: &Arc<[(String, SourceTabletId)]>) -> Self {
         Self { streams: Arc::clone(streams), ..self }
     }
 
-    /// Whether it holds what the log says that it stored of a stream (rule "map in the log").
-    ///
-    /// # Errors
-    /// It holds less.
-    pub(crate) fn check_mark(&self, stream: &str, mark: OpId, logged: OpId) -> Result<(), SessionError> {
-        if mark >= logged {
+    /// Checks that the tablet has everything of a stream that the log says it stored (rule "map in the log").
+    pub(crate) fn check_watermark(&self, stream: &str, watermark: OpId, logged: OpId) -> Result<(), SessionError> {
+        if watermark >= logged {
             return Ok(());
         }
-        Err(self.lost(format!(
-            "it holds stream {stream} up to {mark} only, but the log says that it stored it up to {logged}"
+        Err(self.data_loss_error(format!(
+            "it holds stream {stream} up to {watermark} only, but the log says that it stored it up to {logged}"
         )))
     }
 
-    /// The error of a tablet that holds less than it has acknowledged.
-    pub(crate) fn lost(&self, evidence: String) -> SessionError {
+    /// Returns the error for a tablet that has lost acknowledged writes.
+    pub(crate) fn data_loss_error(&self, evidence: String) -> SessionError {
         let problem =
             Server::tablet(&self.name).problem(Kind::ReplicaLost, format!("{evidence}: it lost acknowledged writes"));
         SessionError::Stop(problem.with_remedy("bring its folder back"))
     }
 
-    /// What an error of this tablet means for whoever met it.
+    /// Converts an error of this tablet to a session error.
     pub(crate) fn session_error(&self, error: &TabletError) -> SessionError {
         if let TabletError::WrittenTwice { table, key, first } = error {
             let named = self.streams.iter().find(|(_, stream)| stream == first);
@@ -113,6 +109,6 @@ impl Tablet {
                  two rows on {first}, after which this stream goes on; or leave the table out on one of the two servers"
             ).into());
         }
-        SessionError::of_tablet(&self.name, self.here, error)
+        SessionError::from_tablet_error(&self.name, self.in_process, error)
     }
 }

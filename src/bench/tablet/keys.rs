@@ -1,4 +1,4 @@
-//! Which keys clients ask for.
+//! The distribution of the keys that clients access.
 
 use rand::Rng;
 use serde::Serialize;
@@ -7,30 +7,30 @@ const SKEW: f64 = 0.99;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Spread {
+pub(super) enum KeyDistribution {
     Uniform,
     Zipf,
 }
 
 #[derive(Clone, Copy)]
-pub(super) struct KeyDraw {
-    spread: Spread,
+pub(super) struct KeySampler {
+    distribution: KeyDistribution,
     rows: u64,
     /// The sum of all weights.
     zeta: f64,
 }
 
-impl KeyDraw {
-    pub(super) fn new(spread: Spread, rows: u64) -> Self {
-        Self { spread, rows, zeta: (1..=rows).map(|rank| (rank as f64).powf(-SKEW)).sum() }
+impl KeySampler {
+    pub(super) fn new(distribution: KeyDistribution, rows: u64) -> Self {
+        Self { distribution, rows, zeta: (1..=rows).map(|rank| (rank as f64).powf(-SKEW)).sum() }
     }
 
-    /// Zipf's ranks by the approximation of Gray and others (1994).
-    pub(super) fn key(&self, chance: &mut impl Rng) -> u64 {
-        if self.spread == Spread::Uniform {
-            return chance.random_range(0..self.rows);
+    /// Draws a key. Zipf ranks use the approximation of Gray et al. (1994).
+    pub(super) fn key(&self, rng: &mut impl Rng) -> u64 {
+        if self.distribution == KeyDistribution::Uniform {
+            return rng.random_range(0..self.rows);
         }
-        let (rows, first_two, drawn) = (self.rows as f64, 1.0 + 0.5_f64.powf(SKEW), chance.random::<f64>());
+        let (rows, first_two, drawn) = (self.rows as f64, 1.0 + 0.5_f64.powf(SKEW), rng.random::<f64>());
         if drawn * self.zeta < first_two {
             return u64::from(drawn * self.zeta >= 1.0);
         }

@@ -1,18 +1,17 @@
-//! Transactions on a table of one's own, beside the bare store. On both sides as many clients read and write the same keys, and each
-//! waits until its commit is durable. Both are called within this process.
+//! Compares transactions on a local table with using the store directly. On both sides the same number of clients read and write the same keys, and each waits until its commit is durable. Both sides are called in-process.
 
 mod bare;
 mod keys;
-mod own;
+mod local;
 
 use super::CommonArgs;
-use super::server::Folder;
+use super::server::ScratchDir;
 use crate::admin::Format;
 use crate::tablet::engine::Worker;
 use bare::BareStore;
 use clap::Args;
-use keys::{KeyDraw, Spread};
-use own::OwnTable;
+use keys::{KeySampler, KeyDistribution};
+use local::LocalTableBench;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use serde::Serialize;
@@ -22,27 +21,27 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 /// Rows that a transaction reads and writes.
-const ROWS_EACH: usize = 4;
+const ROWS_PER_TRANSACTION: usize = 4;
 const VALUE: [u8; 100] = [b'x'; 100];
-/// Whole scans of each side; the first and the fastest count.
+/// Full scans per side. The first and the fastest are reported.
 const SCANS: usize = 5;
 
 /// `untorn bench tablet`.
 #[derive(Args, Debug)]
 pub struct TabletArgs {
-    /// Tablets, one point each for uniform keys and for Zipf 0.99
+    /// Numbers of tablets; each value is measured with uniform and with Zipf 0.99 keys
     #[arg(long, value_name = "N", value_delimiter = ',', default_values_t = [1, 2, 4], value_parser = clap::value_parser!(u16).range(1..=64))]
     pub tablets: Vec<u16>,
-    /// Rows of the table; they are written by one transaction, beside small ones
+    /// Rows in the table; one transaction loads them while small transactions run concurrently
     #[arg(long, value_name = "N", default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(1_000..))]
     pub rows: u64,
-    /// Clients at once
+    /// Concurrent clients
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=4096))]
     pub clients: u64,
-    /// How long each side is measured at each point
+    /// Seconds that each side runs per measurement
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub seconds: u64,
-    /// Where it keeps and prints.
+    /// Working directory and output format.
     #[command(flatten)]
     pub output: CommonArgs,
 }
@@ -50,21 +49,21 @@ pub struct TabletArgs {
 #[derive(Clone, PartialEq, Debug, Serialize)]
 struct TabletPoint {
     tablets: u16,
-    keys: Spread,
+    keys: KeyDistribution,
     transactions_per_second: f64,
     store_transactions_per_second: f64,
     times_store: f64,
-    /// Of all attempts. The bare store looks for none.
+    /// The fraction of attempts that conflicted. The bare store does not detect conflicts.
     conflicts: f64,
-    /// Of one client's transactions, from begin to the commit's answer.
+    /// The median latency with a single client, from begin until the commit returns.
     commit_p50_ms: f64,
     store_write_p50_ms: f64,
     times_store_write: f64,
     scanned_rows_per_second: f64,
     times_store_iteration: f64,
-    /// Of the first scan, which finds nothing in the cache of pages.
+    /// The ratio for the first scan, which starts with a cold page cache.
     first_times_store_iteration: f64,
-    /// The transaction that wrote all rows, and the slowest small one beside it.
+    /// The duration of the transaction that wrote all rows. The next field is that of the slowest concurrent small transaction.
     load_seconds: f64,
     slowest_beside_load_ms: f64,
     open_transaction_bytes: u64,
@@ -73,8 +72,8 @@ struct TabletPoint {
 /// One side of the comparison.
 #[async_trait::async_trait]
 trait Contender: Send + Sync + 'static {
-    /// Reads these rows and writes them again; whether that has committed.
-    async fn transact(&self, keys: [u64; ROWS_EACH]) -> io::Result<bool>;
+    /// Reads these rows and writes them back. Returns whether the transaction committed.
+    async fn transact(&self, keys: [u64; ROWS_PER_TRANSACTION]) -> io::Result<bool>;
 
     /// Reads every row in key order, and counts them.
     async fn scan(self: Arc<Self>) -> io::Result<u64>;
@@ -82,7 +81,7 @@ trait Contender: Send + Sync + 'static {
 
 #[derive(Default)]
 struct Load {
-    /// Of those that committed.
+    /// Latencies of the committed transactions.
     latencies: Vec<Duration>,
     conflicts: u64,
     seconds: f64,
@@ -99,19 +98,19 @@ impl Load {
     }
 }
 
-async fn load(side: &Arc<impl Contender>, draw: KeyDraw, clients: u64, lasts: Duration) -> io::Result<Load> {
-    let (begun, mut tasks) = (Instant::now(), JoinSet::new());
+async fn load(side: &Arc<impl Contender>, keys: KeySampler, clients: u64, duration: Duration) -> io::Result<Load> {
+    let (started_at, mut tasks) = (Instant::now(), JoinSet::new());
     for client in 0..clients {
         let side = Arc::clone(side);
         tasks.spawn(async move {
-            let (mut chance, mut load) = (SmallRng::seed_from_u64(client), Load::default());
-            while begun.elapsed() < lasts {
-                let asked = Instant::now();
-                if side.transact(std::array::from_fn(|_| draw.key(&mut chance))).await? {
-                    load.latencies.push(asked.elapsed());
+            let (mut rng, mut load) = (SmallRng::seed_from_u64(client), Load::default());
+            while started_at.elapsed() < duration {
+                let attempt_start = Instant::now();
+                if side.transact(std::array::from_fn(|_| keys.key(&mut rng))).await? {
+                    load.latencies.push(attempt_start.elapsed());
                 } else {
                     load.conflicts += 1;
-                    // As a client would that has to come again over a network.
+                    // Yield, as a client that retries over a network would.
                     tokio::task::yield_now().await;
                 }
             }
@@ -124,40 +123,40 @@ async fn load(side: &Arc<impl Contender>, draw: KeyDraw, clients: u64, lasts: Du
         all.latencies.append(&mut load.latencies);
         all.conflicts += load.conflicts;
     }
-    Ok(Load { seconds: begun.elapsed().as_secs_f64(), ..all })
+    Ok(Load { seconds: started_at.elapsed().as_secs_f64(), ..all })
 }
 
-/// Rows a second of the first scan, and of the fastest.
+/// Returns the rows per second of the first scan and of the fastest.
 async fn scan_rates(side: &Arc<impl Contender>, rows: u64) -> io::Result<[f64; 2]> {
     let mut rates = [0.0; SCANS];
     for rate in &mut rates {
-        let (begun, scanned) = (Instant::now(), Arc::clone(side).scan().await?);
+        let (started_at, scanned) = (Instant::now(), Arc::clone(side).scan().await?);
         if scanned != rows {
             return Err(io::Error::other(format!("a scan has {scanned} rows of {rows}")));
         }
-        *rate = rows as f64 / begun.elapsed().as_secs_f64();
+        *rate = rows as f64 / started_at.elapsed().as_secs_f64();
     }
     Ok([rates[0], rates.into_iter().fold(0.0, f64::max)])
 }
 
-/// Scans, then one client, then all.
-async fn measure(side: &Arc<impl Contender>, args: &TabletArgs, draw: KeyDraw) -> io::Result<([f64; 2], f64, Load)> {
-    let lasts = Duration::from_secs(args.seconds);
-    let (scanned, alone) = (scan_rates(side, args.rows).await?, load(side, draw, 1, lasts / 3).await?);
-    Ok((scanned, alone.p50_ms(), load(side, draw, args.clients, lasts).await?))
+/// Measures scans, then a single client, then all clients.
+async fn measure(side: &Arc<impl Contender>, args: &TabletArgs, keys: KeySampler) -> io::Result<([f64; 2], f64, Load)> {
+    let duration = Duration::from_secs(args.seconds);
+    let (scanned, alone) = (scan_rates(side, args.rows).await?, load(side, keys, 1, duration / 3).await?);
+    Ok((scanned, alone.p50_ms(), load(side, keys, args.clients, duration).await?))
 }
 
-/// Measures every point. `spawn` runs a tablet store's worker on a thread of its own.
+/// Runs every measurement. `spawn` runs a tablet store's worker on a dedicated thread.
 ///
 /// # Errors
-/// A folder, the output, or a side failed.
+/// Fails if the working directory, the output or either side fails.
 pub async fn tablet(
     args: &TabletArgs,
     out: &mut (impl Write + Send),
     spawn: impl Fn(Worker) -> io::Result<()>,
 ) -> io::Result<()> {
     let name = format!("untorn-tablet-{}", std::process::id());
-    let folder = Folder(args.output.dir.clone().unwrap_or_else(std::env::temp_dir).join(name));
+    let dir = ScratchDir(args.output.dir.clone().unwrap_or_else(std::env::temp_dir).join(name));
     if args.output.format == Format::Text {
         writeln!(
             out,
@@ -166,17 +165,17 @@ pub async fn tablet(
     }
     let mut open_bytes = None;
     for (tablets, keys) in
-        args.tablets.iter().flat_map(|tablets| [Spread::Uniform, Spread::Zipf].map(|keys| (*tablets, keys)))
+        args.tablets.iter().flat_map(|tablets| [KeyDistribution::Uniform, KeyDistribution::Zipf].map(|keys| (*tablets, keys)))
     {
-        let (draw, point) = (KeyDraw::new(keys, args.rows), folder.0.join(format!("{tablets}-{keys:?}")));
-        let own = Arc::new(OwnTable::start(&point.join("untorn"), tablets, &spawn).await?);
-        // Only memory that nobody has used before shows in the process' size.
-        let open_transaction_bytes = *open_bytes.get_or_insert(own.open_transaction_bytes().await?);
-        let (load_seconds, slowest) = own.fill(args.rows).await?;
-        let ([first, scanned], p50, all) = measure(&own, args, draw).await?;
-        own.stop().await;
-        let bare = Arc::new(BareStore::filled(&point.join("bare"), tablets, args.rows)?);
-        let ([store_first, store_scanned], store_p50, store) = measure(&bare, args, draw).await?;
+        let (sampler, point) = (KeySampler::new(keys, args.rows), dir.0.join(format!("{tablets}-{keys:?}")));
+        let local = Arc::new(LocalTableBench::start(&point.join("untorn"), tablets, &spawn).await?);
+        // Measured only once, because reused memory does not increase the process size.
+        let open_transaction_bytes = *open_bytes.get_or_insert(local.open_transaction_bytes().await?);
+        let (load_seconds, slowest) = local.fill(args.rows).await?;
+        let ([first, scanned], p50, all) = measure(&local, args, sampler).await?;
+        local.stop().await;
+        let bare = Arc::new(BareStore::with_rows(&point.join("bare"), tablets, args.rows)?);
+        let ([store_first, store_scanned], store_p50, store) = measure(&bare, args, sampler).await?;
         let measured = TabletPoint {
             tablets,
             keys,

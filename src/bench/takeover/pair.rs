@@ -1,4 +1,4 @@
-//! Two daemons on one log and one tablet server, each with a way of its own to the log.
+//! Two daemons that share a transaction log and a tablet server. Each reaches the log through a separate proxy.
 
 use super::link::Link;
 use crate::admin::client::AdminClient;
@@ -13,32 +13,32 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 pub(super) const NAMES: [&str; 2] = ["first", "second"];
-/// A frozen daemon takes connections, and answers none.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+/// Needed because a frozen daemon accepts connections but never responds.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Pair {
     admins: Vec<String>,
-    /// None where the log's server is not on this machine.
+    /// Empty if the log's server is not on this machine, or is Kafka.
     pub(super) links: Vec<Link>,
     _tablets: Daemon,
 }
 
 impl Pair {
     /// Starts the tablet server, and writes the daemons' configurations.
-    pub(super) async fn prepare(sources: &[BenchServer], log: &str, folder: &Path) -> io::Result<Self> {
-        // Below the ports of outgoing connections, which would take that of a daemon while it is dead.
+    pub(super) async fn prepare(sources: &[BenchServer], log: &str, dir: &Path) -> io::Result<Self> {
+        // Stay below the ephemeral port range: an outgoing connection could take a daemon's port while it is down.
         let mut ports = (2_000 + (std::process::id() % 1_000) as u16 * 8..)
             .filter(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok());
         let mut address = || format!("127.0.0.1:{}", ports.next().unwrap_or_default());
         let write = |name: &str, text: String| {
-            let text = format!("data_dir = {:?}\nmetrics.listen = '127.0.0.1:0'\n{text}", folder.join(name));
-            std::fs::write(config_file(name, folder), text)
+            let text = format!("data_dir = {:?}\nmetrics.listen = '127.0.0.1:0'\n{text}", dir.join(name));
+            std::fs::write(config_file(name, dir), text)
         };
         let tablets = address();
         write("tablets", format!("[tablet]\nlisten = '{tablets}'\nnames = ['r0', 'r1']"))?;
-        let source = |(number, source): (usize, &BenchServer)| {
+        let source = |(index, source): (usize, &BenchServer)| {
             format!(
-                "[[source.servers]]\nname = 's{number}'\nurl = {:?}\npublication = 'untorn'\nslot = 'untorn'\n",
+                "[[source.servers]]\nname = 's{index}'\nurl = {:?}\npublication = 'untorn'\nslot = 'untorn'\n",
                 source.url("postgres")
             )
         };
@@ -48,10 +48,10 @@ impl Pair {
             .concat();
         let server = regex::Regex::new(r"(127\.0\.0\.1|localhost):[0-9]+").map_err(io::Error::other)?.find(log);
         let mut pair =
-            Self { admins: Vec::new(), links: Vec::new(), _tablets: Daemon::start_as("tablet", "tablets", folder)? };
+            Self { admins: Vec::new(), links: Vec::new(), _tablets: Daemon::start_as("tablet", "tablets", dir)? };
         for name in NAMES {
             let (admin, mut log) = (address(), log.to_owned());
-            // A broker tells its clients its own address.
+            // A Kafka broker advertises its own address, so clients would bypass the proxy.
             if let Some(server) = server.filter(|_| !log.contains("kafka://")) {
                 let link = Link::to(server.as_str().to_owned()).await?;
                 log.replace_range(server.range(), &link.address.to_string());
@@ -69,11 +69,11 @@ impl Pair {
     }
 
     pub(super) async fn status(&self, daemon: usize) -> Option<Status> {
-        let asked = async { AdminClient::connect(self.admins[daemon].as_str()).await?.status().await };
-        timeout(ANSWER_WITHIN, asked).await.ok()?.ok()
+        let request = async { AdminClient::connect(self.admins[daemon].as_str()).await?.status().await };
+        timeout(RESPONSE_TIMEOUT, request).await.ok()?.ok()
     }
 
-    /// Who leads, once it is ready and the other would follow.
+    /// Returns the leader's index, once it is ready and the other daemon could take over.
     pub(super) async fn leader(&self) -> Option<usize> {
         let both = [self.status(0).await?, self.status(1).await?];
         let leader = both.iter().position(|status| status.role == DaemonRole::Leader && status.ready)?;
@@ -94,6 +94,6 @@ impl Pair {
             }
             Some(sum)
         };
-        timeout(ANSWER_WITHIN, scanned).await.ok()?
+        timeout(RESPONSE_TIMEOUT, scanned).await.ok()?
     }
 }

@@ -1,18 +1,18 @@
-//! Whether the addresses that a configuration listens on can be had.
+//! Checks that the configured listen addresses can be bound.
 
-use crate::cli::data_dir::Holder;
+use crate::cli::data_dir::DataDirOwner;
 use crate::cli::run;
-use crate::config::{Configuration, ConsoleConfig, Faults, LeaderConfig};
+use crate::config::{Configuration, ConsoleConfig, ConfigErrors, LeaderConfig};
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use tokio::net::TcpSocket;
 
-/// What listens, by its key.
+/// Returns every listen address with its configuration key.
 fn listeners(config: &Configuration) -> Vec<(&'static str, SocketAddr)> {
     match config {
         Configuration::Daemon(config) => {
             let mut all = vec![("admin.listen", config.admin.address), ("metrics.listen", config.metrics.address)];
-            if let LeaderConfig::Here { listen: Some(listen), .. } = &config.leader {
+            if let LeaderConfig::InProcess { listen: Some(listen), .. } = &config.leader {
                 all.push(("leader.listen", listen.address));
             }
             all.extend(config.console.iter().flat_map(ConsoleConfig::addresses));
@@ -25,32 +25,31 @@ fn listeners(config: &Configuration) -> Vec<(&'static str, SocketAddr)> {
     }
 }
 
-/// Tries every address, without listening there. `holder` is who uses the data folder: what it listens on is no fault.
-/// Answers whether it listens on one of them, and so has this configuration.
-pub(super) fn look(config: &Configuration, holder: Option<&Holder>, faults: &mut Faults) -> bool {
+/// Tries to bind every address, without listening on it. `owner` is the process that has locked the data directory; an address that it listens on is not an error. Returns whether it listens on one of them, and so runs with this configuration.
+pub(super) fn check(config: &Configuration, owner: Option<&DataDirOwner>, errors: &mut ConfigErrors) -> bool {
     let all = listeners(config);
-    let mut is_known = false;
+    let mut is_running = false;
     for (i, &(key, listen)) in all.iter().enumerate() {
         let is_same = |(_, other): &&(&str, SocketAddr)| *other == listen && other.port() != 0;
         if let Some((other, _)) = all[..i].iter().find(is_same) {
-            faults.push(key, format!("{listen} is {other}'s address, too"), "give each a port of its own");
+            errors.push(key, format!("{listen} is {other}'s address, too"), "give each a port of its own");
             continue;
         }
         match bind(listen) {
             Ok(()) => {}
             Err(error)
                 if error.kind() == ErrorKind::AddrInUse
-                    && holder.is_some_and(|holder| holder.listens(listen.port())) =>
+                    && owner.is_some_and(|holder| holder.listens_on(listen.port())) =>
             {
-                is_known = true;
+                is_running = true;
             }
-            Err(error) => faults.push(key, run::cannot_listen(listen, &error), run::FREE_THE_PORT),
+            Err(error) => errors.push(key, run::cannot_listen(listen, &error), run::PORT_IN_USE_REMEDY),
         }
     }
-    is_known
+    is_running
 }
 
-/// As a listener does it, which two processes that only look may do at once.
+/// Binds with the same options as a listener, but does not listen, so that two checks can run concurrently.
 fn bind(address: SocketAddr) -> io::Result<()> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;

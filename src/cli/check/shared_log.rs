@@ -1,41 +1,41 @@
-//! What `run` would meet at a log that is kept at a server. The log is read, and not opened.
+//! Checks what `run` would encounter with a transaction log that is stored on a server. The log is only read, not taken over.
 
 use crate::access::Keyring;
 use crate::cli::components::{settings, tablets};
-use crate::config::{DaemonConfig, Faults, ReplicaConfig};
+use crate::config::{DaemonConfig, ConfigErrors, ReplicaConfig};
 use crate::coordinator::Coordinator;
 use crate::limits::LOG_LOST_AFTER;
-use crate::standby::{FollowError, Follower, Mismatch, living_daemons};
+use crate::standby::{FollowError, Follower, Mismatch, running_daemons};
 use crate::txn_log::EngineConfig;
 
-/// What the log knows. `runs`: this configuration's daemon is running.
-pub(super) async fn read(config: &DaemonConfig, log: &EngineConfig, runs: bool) -> Result<Option<Coordinator>, Faults> {
+/// Returns the state of the transaction log. `is_running` is whether this configuration's daemon is running.
+pub(super) async fn read(config: &DaemonConfig, log: &EngineConfig, is_running: bool) -> Result<Option<Coordinator>, ConfigErrors> {
     let mut follower = Follower::new(log.clone(), settings(config));
-    match Box::pin(compare(config, log, runs, &mut follower)).await {
+    match Box::pin(compare(config, log, is_running, &mut follower)).await {
         Ok(()) => {
-            Ok(follower.fold.map(|fold| fold.coordinator).or_else(|| Coordinator::restore(settings(config), None).ok()))
+            Ok(follower.replayed.map(|fold| fold.coordinator).or_else(|| Coordinator::restore(settings(config), None).ok()))
         }
-        Err(FollowError::Mismatch(Mismatch { what, remedy })) => Err(Faults::one("log", what, remedy)),
-        Err(FollowError::Unread(error)) => Err(Faults::one("log", error.to_string(), "see docs/transaction-log.md")),
+        Err(FollowError::Mismatch(Mismatch { what, remedy })) => Err(ConfigErrors::one("log", what, remedy)),
+        Err(FollowError::Unreadable(error)) => Err(ConfigErrors::one("log", error.to_string(), "see docs/transaction-log.md")),
     }
 }
 
 async fn compare(
     config: &DaemonConfig,
     log: &EngineConfig,
-    runs: bool,
+    is_running: bool,
     follower: &mut Follower,
 ) -> Result<(), FollowError> {
     follower.catch_up().await?;
-    let living = living_daemons(log).await.map_err(|error| FollowError::Unread(error.into()))?;
+    let live_daemons = running_daemons(log).await.map_err(|error| FollowError::Unreadable(error.into()))?;
     if matches!(config.replica, ReplicaConfig::Grpc(_)) {
-        // What is wrong with their addresses, `--connect` says.
+        // Errors in the tablets' addresses are reported by `--connect`.
         let Ok(tablets) = tablets(config, &mut Keyring::default(), &|_| Ok(())) else { return Ok(()) };
         return follower.compare(&tablets, LOG_LOST_AFTER).await.map(drop);
     }
     let lacks_replica =
-        follower.fold.as_ref().is_some_and(|fold| fold.has_replica()) && !config.data_dir.join("tablets").exists();
-    match living.first().filter(|_| !runs) {
+        follower.replayed.as_ref().is_some_and(|fold| fold.has_replica()) && !config.data_dir.join("tablets").exists();
+    match live_daemons.first().filter(|_| !is_running) {
         Some(first) => Err(Mismatch::second_daemon(&first.name).into()),
         None if lacks_replica => Err(Mismatch::second_daemon("the first").into()),
         None => Ok(()),

@@ -1,11 +1,11 @@
-//! The files of a cut. A restore needs only them and PostgreSQL's own programs.
+//! The files of a cut. A restore needs only these files and PostgreSQL's own tools.
 
 use crate::postgres::literal;
 use crate::proto::admin::ServerCut;
 use crate::source::postgres::decoding::frame::lsn;
 use serde_json::{Value, json};
 
-/// `cut.json`.
+/// Returns the contents of `cut.json`.
 pub(super) fn summary(time: &str, archived: bool, servers: &[ServerCut]) -> Value {
     let server = |server: &ServerCut| {
         json!({
@@ -22,7 +22,7 @@ pub(super) fn summary(time: &str, archived: bool, servers: &[ServerCut]) -> Valu
     json!({ "time": time, "archived": archived, "servers": Vec::from_iter(servers.iter().map(server)) })
 }
 
-/// A server's recovery settings.
+/// Returns a server's recovery settings.
 pub(super) fn settings(time: &str, server: &ServerCut) -> String {
     let (name, timeline, position) = (&server.name, server.timeline, lsn(server.position));
     format!(
@@ -38,8 +38,7 @@ recovery_target_action = promote
     )
 }
 
-/// The script that ends a restored server's prepared transactions. Anywhere else it would tear transactions, so it checks
-/// where it runs. Its DO block holds numbers only: a name could end the dollar quotes.
+/// Returns the script that commits or rolls back a restored server's prepared transactions. Anywhere else it would tear transactions, so it checks where it runs. Its DO block contains only numbers, because a name could terminate the dollar quoting.
 pub(super) fn script(time: &str, server: &ServerCut) -> String {
     let ServerCut { name, database, database_oid, system_identifier, timeline, .. } = server;
     let position = lsn(server.position);

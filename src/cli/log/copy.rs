@@ -1,8 +1,8 @@
-//! `untorn log copy`. The old log is sealed before the new one exists, so at no moment do both take appends.
+//! `untorn log copy`. The old transaction log is sealed (closed with a final entry that names the new location) before the new one exists, so the two never accept appends at the same time.
 
-use super::NamedLog;
+use super::ConfiguredLog;
 use crate::access::audit;
-use crate::applier::{LogFold, Seal, Succession, recover};
+use crate::applier::{ReplayedLog, MovedEntry, Succession, recover};
 use crate::cli::CommandError;
 use crate::txn_log::{self, Snapshot};
 use clap::Args;
@@ -14,28 +14,28 @@ const OWNER: &str = "untorn-log-copy";
 /// `untorn log copy`.
 #[derive(Args, Debug)]
 pub struct CopyLogArgs {
-    /// The configuration file that names the log
+    /// The configuration file that specifies the current transaction log
     from: PathBuf,
-    /// The configuration file that names its new, empty place
+    /// The configuration file that specifies the new, empty location
     to: PathBuf,
-    /// Copy a log that was sealed for another place. Only if no daemon has ever run on that one
+    /// Copy a log that is already marked as moved to another location. Use this only if no daemon has ever run on that location
     #[arg(long)]
     force: bool,
 }
 
 pub(super) async fn copy(args: &CopyLogArgs, out: &mut impl Write) -> Result<(), CommandError> {
-    let (mut from, mut to) = (NamedLog::of(&args.from)?, NamedLog::new_place(&args.to)?);
-    let (mut fold, place) = (from.verified().await?, to.place.to_string());
-    match (to.engine.inspect().await.map_err(CommandError::of)?, &fold.seal) {
-        (Some(there), Some(seal))
-            if there.log_id == fold.opened.log_id && there.epoch >= seal.epoch && from.place != to.place =>
+    let (mut from, mut to) = (ConfiguredLog::of(&args.from)?, ConfiguredLog::destination(&args.to)?);
+    let (mut replay, destination) = (from.verified().await?, to.location.to_string());
+    match (to.engine.inspect().await.map_err(CommandError::of)?, &replay.moved) {
+        (Some(existing), Some(seal))
+            if existing.log_id == replay.opened.log_id && existing.epoch >= seal.epoch && from.location != to.location =>
         {
-            return Ok(writeln!(out, "the log has moved to {place} already")?);
+            return Ok(writeln!(out, "the log has moved to {destination} already")?);
         }
-        (Some(there), _) => {
-            return Err(CommandError::Failed(format!("{place} holds log {}; name an empty place", there.log_id)));
+        (Some(existing), _) => {
+            return Err(CommandError::Failed(format!("{destination} holds log {}; name an empty place", existing.log_id)));
         }
-        (None, Some(seal)) if seal.to != place && !args.force => {
+        (None, Some(seal)) if seal.to != destination && !args.force => {
             return Err(CommandError::Failed(format!(
                 "the log is sealed, and has moved to {}; copy it from there, or see --force",
                 seal.to
@@ -44,39 +44,39 @@ pub(super) async fn copy(args: &CopyLogArgs, out: &mut impl Write) -> Result<(),
         (None, Some(_)) => {}
         (None, None) => {
             try_writing(&to).await.map_err(CommandError::of)?;
-            fold = Box::pin(seal(&mut from, fold, &place)).await?;
+            replay = Box::pin(seal(&mut from, replay, &destination)).await?;
         }
     }
-    let (position, state) = fold.coordinator.snapshot().map_err(CommandError::of)?;
-    let (id, epoch) = (&fold.opened.log_id, fold.opened.epoch);
+    let (position, state) = replay.coordinator.snapshot().map_err(CommandError::of)?;
+    let (id, epoch) = (&replay.opened.log_id, replay.opened.epoch);
     let restored = to.engine.restore(id, epoch, Snapshot { position, state: state.into() }).await;
-    audit(None, "log copy", &format!("{} to {place}", from.place), &restored);
+    audit(None, "log copy", &format!("{} to {destination}", from.location), &restored);
     restored.map_err(|error| {
         CommandError::Failed(format!(
             "{error}; the old log is sealed, so run the command again, or with --force for another place"
         ))
     })?;
     to.verified().await?;
-    writeln!(out, "log {id} has moved to {place} at entry {}, and goes on above epoch {}", position.0, epoch.0)?;
+    writeln!(out, "log {id} has moved to {destination} at entry {}, and goes on above epoch {}", position.0, epoch.0)?;
     Ok(writeln!(out, "start every daemon with the [log] of {}", args.to.display())?)
 }
 
-/// Missing rights are to be found while the old log still works.
-async fn try_writing(to: &NamedLog) -> Result<(), txn_log::LogError> {
-    let Some(mut beside) = txn_log::watch(&to.place)? else { return Ok(()) };
-    beside.beat(OWNER, "{}".into()).await?;
-    beside.forget(OWNER).await
+/// Tests write access to the destination, so that missing privileges are detected while the old log still works.
+async fn try_writing(to: &ConfiguredLog) -> Result<(), txn_log::LogError> {
+    let Some(mut heartbeats) = txn_log::watch(&to.location)? else { return Ok(()) };
+    heartbeats.put_heartbeat(OWNER, "{}".into()).await?;
+    heartbeats.remove_heartbeat(OWNER).await
 }
 
-/// Takes the log over, which fences its leader, and ends it.
-async fn seal(log: &mut NamedLog, fold: LogFold, to: &str) -> Result<LogFold, CommandError> {
-    let again = |error: &dyn std::fmt::Display| CommandError::Failed(format!("{error}; run the command again"));
-    let succession = Box::new(Succession { after: Some(fold.opened.epoch), fold: Some(fold) });
-    let fold = recover(log.engine.as_mut(), OWNER, log.settings.clone(), Some(succession))
+/// Takes the log over, which fences its leader, and appends the final entry that names the new location.
+async fn seal(log: &mut ConfiguredLog, replay: ReplayedLog, to: &str) -> Result<ReplayedLog, CommandError> {
+    let retry_error = |error: &dyn std::fmt::Display| CommandError::Failed(format!("{error}; run the command again"));
+    let succession = Box::new(Succession { after: Some(replay.opened.epoch), replayed: Some(replay) });
+    let replay = recover(log.engine.as_mut(), OWNER, log.settings.clone(), Some(succession))
         .await
-        .map_err(|error| again(&error))?;
-    let seal = Seal { to: to.to_owned(), epoch: fold.opened.epoch };
+        .map_err(|error| retry_error(&error))?;
+    let seal = MovedEntry { to: to.to_owned(), epoch: replay.opened.epoch };
     let entry = seal.encode().map_err(CommandError::of)?.into();
-    log.engine.append(fold.position().next(), seal.epoch, entry).await.map_err(|error| again(&error))?;
-    Ok(fold)
+    log.engine.append(replay.position().next(), seal.epoch, entry).await.map_err(|error| retry_error(&error))?;
+    Ok(replay)
 }

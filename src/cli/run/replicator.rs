@@ -1,9 +1,9 @@
-//! What replicates in a daemon: one applier, or on a shared log a candidate that runs one while it leads.
+//! The replicating part of a daemon: a single applier or, on a shared transaction log, a candidate that runs one while it is the leader.
 
 use crate::access::Keyring;
 use crate::admin::Inspect;
-use crate::admin::elected::Elected;
-use crate::admin::inspected::Inspected;
+use crate::admin::elected::ElectedDaemon;
+use crate::admin::inspected::InspectedApplier;
 use crate::applier::leader::grpc::CurrentLeader;
 use crate::applier::{Applier, ExitReason, StartError};
 use crate::cli::CommandError;
@@ -18,53 +18,53 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 pub(super) enum Replicator {
-    Alone(Box<Applier>),
-    AmongOthers(Box<Candidate>),
+    Standalone(Box<Applier>),
+    SharedLog(Box<Candidate>),
 }
 
 impl Replicator {
-    /// Opens the tablets now. The future reads the log, which may take long.
+    /// Opens the tablets immediately. The returned future reads the transaction log, which may take a long time.
     pub(super) fn start(
         config: &DaemonConfig,
         keys: &mut Keyring,
         spawn: &impl Fn(Worker) -> io::Result<()>,
     ) -> Result<LocalBoxFuture<'static, Result<Self, StartError>>, CommandError> {
         Ok(match &config.leader {
-            LeaderConfig::Here { log, .. } if log.is_shared() => Candidate::start(candidacy(config, log, keys, spawn)?)
+            LeaderConfig::InProcess { log, .. } if log.is_shared() => Candidate::start(candidacy(config, log, keys, spawn)?)
                 .map_ok(Box::new)
-                .map_ok(Self::AmongOthers)
+                .map_ok(Self::SharedLog)
                 .boxed_local(),
-            _ => Applier::start(components(config, keys, spawn)?).map_ok(Box::new).map_ok(Self::Alone).boxed_local(),
+            _ => Applier::start(components(config, keys, spawn)?).map_ok(Box::new).map_ok(Self::Standalone).boxed_local(),
         })
     }
 
-    /// `lsn` says that positions are PostgreSQL's.
-    pub(super) fn inspect(&self, lsn: bool) -> Arc<dyn Inspect> {
+    /// Returns the admin interface. `uses_lsn` is whether stream positions are PostgreSQL LSNs.
+    pub(super) fn inspect(&self, uses_lsn: bool) -> Arc<dyn Inspect> {
         match self {
-            Self::Alone(applier) => Arc::new(Inspected::new(applier.inspector(), lsn)),
-            Self::AmongOthers(candidate) => Arc::new(Elected::new(candidate.view(), lsn)),
+            Self::Standalone(applier) => Arc::new(InspectedApplier::new(applier.inspector(), uses_lsn)),
+            Self::SharedLog(candidate) => Arc::new(ElectedDaemon::new(candidate.view(), uses_lsn)),
         }
     }
 
     pub(super) fn leader(&self) -> CurrentLeader {
         match self {
-            Self::Alone(applier) => watch::channel(Some(applier.leader())).1,
-            Self::AmongOthers(candidate) => candidate.leader(),
+            Self::Standalone(applier) => watch::channel(Some(applier.leader())).1,
+            Self::SharedLog(candidate) => candidate.leader(),
         }
     }
 
-    /// Until it ends by itself.
+    /// Runs until the replicator exits by itself.
     pub(super) async fn run(&mut self) -> Result<ExitReason, StartError> {
         match self {
-            Self::Alone(applier) => Ok(applier.wait().await),
-            Self::AmongOthers(candidate) => candidate.run().await,
+            Self::Standalone(applier) => Ok(applier.wait().await),
+            Self::SharedLog(candidate) => candidate.run().await,
         }
     }
 
     pub(super) async fn drain(self) -> ExitReason {
         match self {
-            Self::Alone(applier) => applier.drain().await,
-            Self::AmongOthers(candidate) => Box::pin(candidate.drain()).await,
+            Self::Standalone(applier) => applier.drain().await,
+            Self::SharedLog(candidate) => Box::pin(candidate.drain()).await,
         }
     }
 }

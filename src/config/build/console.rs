@@ -1,7 +1,7 @@
-//! `[console]`: where it listens, and who may come in.
+//! `[console]`: listen addresses and authentication.
 
 use super::values::LOOPBACK_ONLY;
-use super::{Build, Section};
+use super::{ConfigBuilder, Section};
 use crate::access::{Grant, ServerFiles, read_users};
 use crate::config::{ConsoleConfig, Vars, value};
 use crate::limits::{CONSOLE_QUERY_MEMORY, CONSOLE_QUERY_MEMORY_MIN};
@@ -10,14 +10,14 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use toml::Value;
 
-impl Build<'_> {
-    /// `None` where nothing listens.
+impl ConfigBuilder<'_> {
+    /// Returns `None` if no listen address is configured.
     pub(super) fn console(&mut self, root: &Section<'_>) -> Option<ConsoleConfig> {
         let section = root.section("console");
         section.table?;
         if !cfg!(feature = "console") {
-            let what = "this untorn was built without the feature `console`";
-            self.faults.push("console", what, "build it with --features sql, use the image, or remove the section");
+            let message = "this untorn was built without the feature `console`";
+            self.errors.push("console", message, "build it with --features sql, use the image, or remove the section");
             return None;
         }
         let users_file = self.users_file(&section);
@@ -26,8 +26,8 @@ impl Build<'_> {
         let [listen, http] = ["listen", "http"].map(|name| self.console_address(&section, name, tls.is_some()));
         let query_memory = self.size(&section, "query_memory", CONSOLE_QUERY_MEMORY);
         if query_memory < CONSOLE_QUERY_MEMORY_MIN {
-            let what = format!("is below {} MiB", CONSOLE_QUERY_MEMORY_MIN >> 20);
-            self.faults.push(&section.key("query_memory"), what, "give more: a query's pages of rows must fit");
+            let message = format!("is below {} MiB", CONSOLE_QUERY_MEMORY_MIN >> 20);
+            self.errors.push(&section.key("query_memory"), message, "give more: a query's pages of rows must fit");
         }
         let mut keys = Vec::new();
         root.table.into_iter().flatten().for_each(|(name, value)| flatten(name, value, &mut keys));
@@ -38,17 +38,17 @@ impl Build<'_> {
         let (key, text) = (section.key(name), section.text(name)?);
         let address = self.address(&key, text)?;
         if !address.ip().is_loopback() && !has_tls && !section.flag("insecure") {
-            let mend = "listen on 127.0.0.1, add [console.tls] and [[console.access]], or set console.insecure = true";
-            self.faults.push(&key, LOOPBACK_ONLY, mend);
+            let remedy = "listen on 127.0.0.1, add [console.tls] and [[console.access]], or set console.insecure = true";
+            self.errors.push(&key, LOOPBACK_ONLY, remedy);
         }
         Some(address)
     }
 
     fn users_file(&mut self, section: &Section<'_>) -> Option<PathBuf> {
         let file = PathBuf::from(section.text("users_file")?);
-        if let Err(what) = read_users(&file) {
-            let mend = "write a line \"name\" \"SCRAM-SHA-256$…\" for each user, as PostgreSQL's pg_shadow has them";
-            self.faults.push(&section.key("users_file"), what, mend);
+        if let Err(message) = read_users(&file) {
+            let remedy = "write a line \"name\" \"SCRAM-SHA-256$…\" for each user, as PostgreSQL's pg_shadow has them";
+            self.errors.push(&section.key("users_file"), message, remedy);
         }
         Some(file)
     }
@@ -68,17 +68,17 @@ impl Build<'_> {
             client_ca,
             has_passwords,
         };
-        self.usable(&tls, files.check());
+        self.report_tls_error(&tls, files.check());
         Some(files)
     }
 
-    fn console_grants(&mut self, section: &Section<'_>, has_names: bool) -> Vec<Grant> {
+    fn console_grants(&mut self, section: &Section<'_>, has_identities: bool) -> Vec<Grant> {
         let (key, access) = (section.key("access"), section.tables("access"));
-        if !has_names && !access.is_empty() {
-            let what = "needs [console.tls] or console.users_file: without them nobody has a name";
-            self.faults.push(&key, what, "add one, or remove the entries");
-        } else if has_names && access.is_empty() && !self.faults.has(&key) {
-            self.faults.push(
+        if !has_identities && !access.is_empty() {
+            let message = "needs [console.tls] or console.users_file: without them nobody has a name";
+            self.errors.push(&key, message, "add one, or remove the entries");
+        } else if has_identities && access.is_empty() && !self.errors.has(&key) {
+            self.errors.push(
                 &key,
                 "is missing, so that nobody may call",
                 "write [[console.access]] with identity and role",
@@ -89,7 +89,7 @@ impl Build<'_> {
     }
 }
 
-/// Adds the dotted keys at and below this one, with their values.
+/// Appends this key and all keys under it, in dotted form with their values.
 fn flatten(key: &str, value: &Value, keys: &mut Vec<(String, String)>) {
     match value {
         Value::Table(table) => table.iter().for_each(|(name, value)| flatten(&format!("{key}.{name}"), value, keys)),
@@ -109,7 +109,7 @@ fn flatten(key: &str, value: &Value, keys: &mut Vec<(String, String)>) {
     }
 }
 
-/// A password may stand anywhere in a URL that has a user or parameters, so only what is known to be none is shown.
+/// In a URL with a user or parameters, a password could be anywhere, so only the parts known to be safe are returned.
 fn without_secrets(url: &str) -> String {
     if !url.contains(['@', '?', '=']) {
         return url.into();

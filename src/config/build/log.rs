@@ -1,6 +1,6 @@
-//! The section `[log]`. No fault repeats a URL: it may carry a password.
+//! The `[log]` section. Errors never repeat a URL, because it may contain a password.
 
-use super::{Build, Section};
+use super::{ConfigBuilder, Section};
 use crate::access::{Secret, ThirdPartyTls};
 use crate::config::value::{self, PostgresParts};
 use crate::config::{LeaderConfig, SourceConfig};
@@ -10,7 +10,7 @@ use crate::txn_log::{
 };
 use std::path::{Path, PathBuf};
 
-/// The kinds, and whether this build has them.
+/// The engine kinds, and whether this build includes each.
 const KINDS: [(&str, bool); 7] = [
     ("sled", true),
     ("sqlite", cfg!(feature = "sqlite")),
@@ -21,7 +21,7 @@ const KINDS: [(&str, bool); 7] = [
     ("memory", true),
 ];
 
-/// Keys, and the kinds that have them.
+/// Groups of keys, each with the kinds that accept them.
 const KEYS_OF_KINDS: [(&[&str], &[&str]); 6] = [
     (&["path"], &["sled", "sqlite"]),
     (&["url", "name", "password_file", "insecure"], &["postgres", "etcd", "object-store", "kafka"]),
@@ -31,9 +31,9 @@ const KEYS_OF_KINDS: [(&[&str], &[&str]); 6] = [
     (&["sasl"], &["kafka"]),
 ];
 
-impl Build<'_> {
+impl ConfigBuilder<'_> {
     pub(super) fn log(&mut self, section: &Section<'_>, data_dir: &Path) -> EngineConfig {
-        let path = |usual: &str| section.text("path").map_or_else(|| data_dir.join(usual), PathBuf::from);
+        let path = |default_name: &str| section.text("path").map_or_else(|| data_dir.join(default_name), PathBuf::from);
         let shared = |config| EngineConfig::Shared(Box::new(config));
         match self.log_kind(section) {
             Some("sled") => EngineConfig::Sled { dir: path("log") },
@@ -46,31 +46,31 @@ impl Build<'_> {
         }
     }
 
-    /// In a source's database every append would be a change to report, and every report an append.
-    pub(super) fn log_apart_from_sources(&mut self, leader: &LeaderConfig, source: &SourceConfig) {
-        let LeaderConfig::Here { log: EngineConfig::Shared(log), .. } = leader else { return };
+    /// Rejects a transaction log in a source's database. There, every append would be a change to report, and every report would cause another append.
+    pub(super) fn check_log_not_in_source(&mut self, leader: &LeaderConfig, source: &SourceConfig) {
+        let LeaderConfig::InProcess { log: EngineConfig::Shared(log), .. } = leader else { return };
         let (SharedConfig::Postgres(log), SourceConfig::Postgres(source)) = (&**log, source) else { return };
         for server in &source.tablets {
             if value::postgres_url(server.url.expose(), self.vars).is_ok_and(|parts| database(&parts) == log.database) {
-                let what = format!("is the database of source {:?}, whose stream would carry the log", server.name);
-                self.faults.push("log.url", what, "name another database, best at another server");
+                let message = format!("is the database of source {:?}, whose stream would carry the log", server.name);
+                self.errors.push("log.url", message, "name another database, best at another server");
             }
         }
     }
 
     fn log_kind(&mut self, section: &Section<'_>) -> Option<&'static str> {
-        let (key, said) = (section.key("kind"), section.text("kind").unwrap_or("sled"));
-        let Some((kind, is_built)) = KINDS.into_iter().find(|(kind, _)| *kind == said) else {
-            let mend = format!("write {}", either(&KINDS.map(|(kind, _)| kind)));
-            self.faults.push(&key, format!("{said:?} is not a kind of log"), mend);
+        let (key, configured) = (section.key("kind"), section.text("kind").unwrap_or("sled"));
+        let Some((kind, is_built)) = KINDS.into_iter().find(|(kind, _)| *kind == configured) else {
+            let remedy = format!("write {}", alternatives(&KINDS.map(|(kind, _)| kind)));
+            self.errors.push(&key, format!("{configured:?} is not a kind of log"), remedy);
             return None;
         };
         if !is_built {
-            let mend = "build untorn with all its engines (cargo build --release --features full), or write \"sled\"";
-            self.faults.push(&key, format!("{kind:?} is not in this build"), mend);
+            let remedy = "build untorn with all its engines (cargo build --release --features full), or write \"sled\"";
+            self.errors.push(&key, format!("{kind:?} is not in this build"), remedy);
         }
         for (keys, kinds) in KEYS_OF_KINDS.iter().filter(|(_, kinds)| !kinds.contains(&kind)) {
-            self.foreign(section, keys, &format!("{key} = {}", either(kinds)));
+            self.reject_keys(section, keys, &format!("{key} = {}", alternatives(kinds)));
         }
         Some(kind)
     }
@@ -99,7 +99,7 @@ impl Build<'_> {
         );
         let credentials = self.credentials(section);
         if credentials.is_none() {
-            self.foreign(section, &["sasl"], &section.key("user"));
+            self.reject_keys(section, &["sasl"], &section.key("user"));
         }
         KafkaConfig { brokers, tls, sasl, credentials, topic: self.log_name(section) }
     }
@@ -107,11 +107,11 @@ impl Build<'_> {
     fn object_store(&mut self, section: &Section<'_>) -> ObjectStoreConfig {
         const FORM: &str = "write s3://bucket/folder, gs://bucket/folder, az://container/folder or file:///folder";
         let url = self.required(section, "url", FORM);
-        let place = ["s3://", "gs://", "az://", "file:///"].iter().find_map(|scheme| url.strip_prefix(scheme));
-        if !url.is_empty() && place.is_none_or(|place| place.is_empty() || place.contains(['@', '?'])) {
-            self.faults.push(&section.key("url"), "is not a folder in an object store", FORM);
+        let location = ["s3://", "gs://", "az://", "file:///"].iter().find_map(|scheme| url.strip_prefix(scheme));
+        if !url.is_empty() && location.is_none_or(|place| place.is_empty() || place.contains(['@', '?'])) {
+            self.errors.push(&section.key("url"), "is not a folder in an object store", FORM);
         } else if !url.starts_with("s3://") {
-            self.foreign(section, &["endpoint", "region", "user", "password_file"], "log.url = \"s3://…\"");
+            self.reject_keys(section, &["endpoint", "region", "user", "password_file"], "log.url = \"s3://…\"");
         }
         let endpoint = self.s3_endpoint(section);
         let is_plain = url.starts_with("file:") || endpoint.as_ref().is_some_and(|url| url.starts_with("http://"));
@@ -126,21 +126,21 @@ impl Build<'_> {
 
     fn s3_endpoint(&mut self, section: &Section<'_>) -> Option<String> {
         let url = section.text("endpoint")?.trim_end_matches('/');
-        // The scheme's own port need not be written.
+        // The scheme's default port may be omitted.
         match value::http_host(url).or_else(|_| value::http_host(&format!("{url}:443"))) {
-            Ok(host) if url.starts_with("http://") => self.plain_host(section, "endpoint", &host, "https://"),
+            Ok(host) if url.starts_with("http://") => self.check_plaintext_host(section, "endpoint", &host, "https://"),
             Ok(_) => {}
-            Err(what) => self.faults.push(&section.key("endpoint"), what, "write https://host:port"),
+            Err(message) => self.errors.push(&section.key("endpoint"), message, "write https://host:port"),
         }
-        // The client would ask Amazon's metadata service for a key, which another server does not know.
+        // Without a key, the client would get one from Amazon's metadata service, which another server would not accept.
         if section.get("user").is_none() && !self.vars.contains_key("AWS_ACCESS_KEY_ID") {
-            let mend = "set log.user and log.password_file, or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
-            self.faults.push(&section.key("endpoint"), "needs an access key", mend);
+            let remedy = "set log.user and log.password_file, or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
+            self.errors.push(&section.key("endpoint"), "needs an access key", remedy);
         }
         Some(url.to_owned())
     }
 
-    /// Each `host:port` of the URL. Only the first needs its scheme.
+    /// Returns each `host:port` in the URL. Only the first needs a scheme.
     fn log_servers(
         &mut self,
         section: &Section<'_>,
@@ -153,25 +153,25 @@ impl Build<'_> {
         let servers: Vec<String> = url.split(',').map(server).collect();
         for server in &servers {
             match value::http_host(&format!("http://{server}")) {
-                _ if self.faults.has(&key) => {}
-                Ok(host) if scheme == plain => self.plain_host(section, "url", &host, secure),
+                _ if self.errors.has(&key) => {}
+                Ok(host) if scheme == plain => self.check_plaintext_host(section, "url", &host, secure),
                 Ok(_) => {}
-                Err(_) => self.faults.push(&key, "is not a list of hosts with their ports", form.as_str()),
+                Err(_) => self.errors.push(&key, "is not a list of hosts with their ports", form.as_str()),
             }
         }
         (servers, self.log_tls(section, scheme == secure))
     }
 
-    fn plain_host(&mut self, section: &Section<'_>, name: &str, host: &str, secure: &str) {
+    fn check_plaintext_host(&mut self, section: &Section<'_>, name: &str, host: &str, secure: &str) {
         if !value::is_loopback(host) && !section.flag("insecure") {
-            let mend = format!("write {secure}, or set {} = true", section.key("insecure"));
-            self.faults.push(&section.key(name), "is reached beyond loopback without TLS", mend);
+            let remedy = format!("write {secure}, or set {} = true", section.key("insecure"));
+            self.errors.push(&section.key(name), "is reached beyond loopback without TLS", remedy);
         }
     }
 
     fn log_tls(&mut self, section: &Section<'_>, is_used: bool) -> Option<ThirdPartyTls> {
         if !is_used {
-            self.foreign(section, &["tls"], "an address with TLS");
+            self.reject_keys(section, &["tls"], "an address with TLS");
             return None;
         }
         let tls = section.section("tls");
@@ -179,7 +179,7 @@ impl Build<'_> {
             (self.file(&tls, "cert", "name the certificate to show"), self.file(&tls, "key", "name its private key"))
         });
         let files = ThirdPartyTls { ca: tls.text("ca").map(PathBuf::from), identity };
-        self.usable(&tls, files.load().map(drop));
+        self.report_tls_error(&tls, files.load().map(drop));
         Some(files)
     }
 
@@ -193,9 +193,9 @@ impl Build<'_> {
     fn log_name(&mut self, section: &Section<'_>) -> String {
         let name = section.text("name").unwrap_or("untorn_log");
         if name.trim_matches('.').is_empty() {
-            self.faults.push(&section.key("name"), "names nothing", "write a name like \"untorn_log\"");
+            self.errors.push(&section.key("name"), "names nothing", "write a name like \"untorn_log\"");
         }
-        self.name(name, &section.key("name"), &mut Default::default());
+        self.check_name(name, &section.key("name"), &mut Default::default());
         name.to_owned()
     }
 }
@@ -204,6 +204,6 @@ fn database(parts: &PostgresParts) -> String {
     format!("{}/{}", parts.hosts.join(","), parts.database)
 }
 
-fn either(words: &[&str]) -> String {
+fn alternatives(words: &[&str]) -> String {
     words.iter().map(|word| format!("{word:?}")).collect::<Vec<_>>().join(" or ")
 }

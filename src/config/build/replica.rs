@@ -1,40 +1,40 @@
-//! `[replica]`: where rows go.
+//! The `[replica]` section: where rows are written.
 
-use super::{Build, Section};
+use super::{ConfigBuilder, Section};
 use crate::config::{GrpcTabletConfig, ReplicaConfig};
 use crate::limits;
 use std::collections::BTreeMap;
 use toml::Value;
 
-impl Build<'_> {
+impl ConfigBuilder<'_> {
     pub(super) fn replica(&mut self, section: &Section<'_>) -> ReplicaConfig {
-        let usual = if section.text("kind") == Some("postgres") { "servers" } else { "tablets" };
-        let (entries, tablets) = self.entries(section, usual);
+        let default_name = if section.text("kind") == Some("postgres") { "servers" } else { "tablets" };
+        let (entries, tablets) = self.entries(section, default_name);
         let key = section.key("kind");
         if section.text("kind") != Some("postgres") {
             let keys = ["synchronous_commit", "missing_tables", "missing_columns"];
-            self.foreign(section, &keys, "replica.kind = \"postgres\"");
-            self.foreign(section, &["sharded"], "replica.kind = \"postgres\"");
+            self.reject_keys(section, &keys, "replica.kind = \"postgres\"");
+            self.reject_keys(section, &["sharded"], "replica.kind = \"postgres\"");
             for tablet in &tablets {
-                self.foreign(tablet, &["tables"], "replica.kind = \"postgres\"");
+                self.reject_keys(tablet, &["tables"], "replica.kind = \"postgres\"");
             }
         }
         match section.text("kind") {
             None | Some("embedded") => {
                 if !tablets.is_empty() {
-                    let what = "needs replica.kind = \"grpc\" or \"postgres\"";
-                    self.faults.push(&entries, what, "set it, or remove the entries");
+                    let message = "needs replica.kind = \"grpc\" or \"postgres\"";
+                    self.errors.push(&entries, message, "set it, or remove the entries");
                 }
                 ReplicaConfig::Embedded { tablet_count: self.tablet_count(section) }
             }
             Some("grpc") => {
-                self.foreign(section, &["tablet_count"], "replica.kind = \"embedded\"");
+                self.reject_keys(section, &["tablet_count"], "replica.kind = \"embedded\"");
                 ReplicaConfig::Grpc(self.grpc_tablets(&entries, &tablets))
             }
             Some("postgres") => ReplicaConfig::Postgres(self.postgres_replica(section, entries, &tablets)),
             Some(other) => {
-                let what = format!("{other:?} is not a kind of replica");
-                self.faults.push(&key, what, "write \"embedded\", \"grpc\" or \"postgres\"");
+                let message = format!("{other:?} is not a kind of replica");
+                self.errors.push(&key, message, "write \"embedded\", \"grpc\" or \"postgres\"");
                 ReplicaConfig::Grpc(Vec::new())
             }
         }
@@ -42,40 +42,40 @@ impl Build<'_> {
 
     fn tablet_count(&mut self, section: &Section<'_>) -> u32 {
         let count = section.get("tablet_count").and_then(Value::as_integer).unwrap_or(3);
-        let fits = u32::try_from(count).ok().filter(|count| (1..=limits::TABLETS_MAX).contains(count));
-        fits.unwrap_or_else(|| {
-            let what = format!("{count} is not between 1 and {}", limits::TABLETS_MAX);
-            self.faults.push(&section.key("tablet_count"), what, "give a number in that range");
+        let valid = u32::try_from(count).ok().filter(|count| (1..=limits::TABLETS_MAX).contains(count));
+        valid.unwrap_or_else(|| {
+            let message = format!("{count} is not between 1 and {}", limits::TABLETS_MAX);
+            self.errors.push(&section.key("tablet_count"), message, "give a number in that range");
             1
         })
     }
 
     fn grpc_tablets(&mut self, entries: &str, tablets: &[Section<'_>]) -> Vec<GrpcTabletConfig> {
-        if tablets.is_empty() && !self.faults.has(entries) {
-            let what = "has no entry, and replica.kind = \"grpc\" needs one";
-            self.faults.push(entries, what, "write [[replica.tablets]] with name and url");
+        if tablets.is_empty() && !self.errors.has(entries) {
+            let message = "has no entry, and replica.kind = \"grpc\" needs one";
+            self.errors.push(entries, message, "write [[replica.tablets]] with name and url");
         }
         let mut names = BTreeMap::new();
-        let mut below: Option<&str> = None;
+        let mut previous: Option<&str> = None;
         let by_range = tablets.iter().any(|tablet| tablet.get("from_key").is_some());
         let mut out = Vec::new();
         for (i, tablet) in tablets.iter().enumerate() {
             let name = self.required(tablet, "name", "name the tablet as its server does");
-            self.name(&name, &tablet.key("name"), &mut names);
+            self.check_name(&name, &tablet.key("name"), &mut names);
             let from_key = tablet.text("from_key");
             let key = tablet.key("from_key");
-            if by_range && i > 0 && !self.faults.has(&key) {
+            if by_range && i > 0 && !self.errors.has(&key) {
                 match from_key {
                     None => {
-                        self.faults.push(&key, "is missing, and other tablets have one", "give it to all but the first")
+                        self.errors.push(&key, "is missing, and other tablets have one", "give it to all but the first")
                     }
-                    Some(from) if below.is_some_and(|below| below >= from) => {
-                        self.faults.push(&key, "does not rise", "order the tablets by their lowest key");
+                    Some(from) if previous.is_some_and(|below| below >= from) => {
+                        self.errors.push(&key, "does not rise", "order the tablets by their lowest key");
                     }
                     Some(_) => {}
                 }
             }
-            below = from_key.or(below);
+            previous = from_key.or(previous);
             let (url, tls) = self.http_url(tablet);
             out.push(GrpcTabletConfig { name, url, tls, from_key: from_key.map(str::to_owned) });
         }

@@ -1,4 +1,4 @@
-//! A section of the tree, and its dotted path.
+//! Typed access to one section of the configuration tree.
 
 use toml::{Table, Value};
 
@@ -36,7 +36,7 @@ impl<'a> Section<'a> {
 
     pub(super) fn tables(&self, name: &str) -> Vec<Self> {
         let entries = self.get(name).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
-        // What is no table has its fault already; the others keep their numbers.
+        // Entries that are not tables were already reported. The others keep their indexes.
         let section = |(i, entry): (usize, &'a Value)| {
             Some(Section { table: Some(entry.as_table()?), path: format!("{}[{i}]", self.key(name)) })
         };

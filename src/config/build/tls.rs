@@ -1,6 +1,6 @@
-//! TLS at both ends, and who may call.
+//! Server and client TLS, and access control.
 
-use super::{Build, Section};
+use super::{ConfigBuilder, Section};
 use crate::access::{ClientFiles, Grant, KeyError, Role, ServerFiles};
 use crate::config::ListenTls;
 use std::collections::BTreeMap;
@@ -8,18 +8,18 @@ use std::path::PathBuf;
 
 const ROLES: &str = "write \"viewer\", \"operator\" or \"admin\"";
 
-impl Build<'_> {
-    /// A listening section's `tls` and `access`.
+impl ConfigBuilder<'_> {
+    /// Reads a listener section's `tls` and `access`.
     pub(super) fn listen_tls(&mut self, section: &Section<'_>) -> Option<ListenTls> {
         let (tls, access) = (section.section("tls"), section.tables("access"));
         if tls.table.is_none() {
             if !access.is_empty() {
-                let what = format!("needs [{}]: without certificates nobody has a name", tls.path);
-                self.faults.push(&section.key("access"), what, "add it, or remove the entries");
+                let message = format!("needs [{}]: without certificates nobody has a name", tls.path);
+                self.errors.push(&section.key("access"), message, "add it, or remove the entries");
             }
             return None;
         }
-        self.foreign(&tls, &["ca", "server_name"], &section.key("url"));
+        self.reject_keys(&tls, &["ca", "server_name"], &section.key("url"));
         let files = ServerFiles {
             section: tls.path.clone(),
             cert: self.file(&tls, "cert", "name the listener's certificate"),
@@ -27,11 +27,11 @@ impl Build<'_> {
             client_ca: self.file(&tls, "client_ca", "name the authority of the callers' certificates"),
             has_passwords: false,
         };
-        self.usable(&tls, files.check());
+        self.report_tls_error(&tls, files.check());
         let key = section.key("access");
-        if access.is_empty() && !self.faults.has(&key) {
-            let mend = format!("write [[{key}]] with identity and role");
-            self.faults.push(&key, "is missing, so that nobody may call", mend);
+        if access.is_empty() && !self.errors.has(&key) {
+            let remedy = format!("write [[{key}]] with identity and role");
+            self.errors.push(&key, "is missing, so that nobody may call", remedy);
         }
         let mut seen = BTreeMap::new();
         let grants = access.iter().filter_map(|entry| self.grant(entry, &mut seen)).collect();
@@ -42,31 +42,31 @@ impl Build<'_> {
         let identity = self.required(entry, "identity", "write a name in a certificate, like \"grafana.example\"");
         let role = self.required(entry, "role", ROLES);
         if let Some(other) = seen.insert(identity.clone(), entry.path.clone()).filter(|_| !identity.is_empty()) {
-            let what = format!("{identity:?} is listed in {other} too");
-            self.faults.push(&entry.key("identity"), what, "name each once, with its highest role");
+            let message = format!("{identity:?} is listed in {other} too");
+            self.errors.push(&entry.key("identity"), message, "name each once, with its highest role");
         }
-        let found = [Role::Viewer, Role::Operator, Role::Admin].into_iter().find(|known| known.word() == role);
+        let found = [Role::Viewer, Role::Operator, Role::Admin].into_iter().find(|known| known.as_str() == role);
         if found.is_none() && !role.is_empty() {
-            self.faults.push(&entry.key("role"), format!("{role:?} is not a role"), ROLES);
+            self.errors.push(&entry.key("role"), format!("{role:?} is not a role"), ROLES);
         }
         found.map(|role| Grant { identity, role })
     }
 
-    /// The `tls` of a section or entry that connects; `https` is what its URL says.
+    /// Reads the `tls` of a section or entry that connects to a server. `https` is whether its URL uses that scheme.
     pub(super) fn connect_tls(&mut self, section: &Section<'_>, https: bool) -> Option<ClientFiles> {
         let tls = section.section("tls");
         if tls.table.is_none() {
             if https {
-                let mend = format!("add {} with ca, cert and key", tls.path);
-                self.faults.push(&section.key("url"), "asks for TLS, and no certificates are named", mend);
+                let remedy = format!("add {} with ca, cert and key", tls.path);
+                self.errors.push(&section.key("url"), "asks for TLS, and no certificates are named", remedy);
             }
             return None;
         }
         if !https {
-            let mend = format!("write https://host:port in {}, or remove it", section.key("url"));
-            self.faults.push(&tls.path, "is not used: the URL does not begin with https://", mend);
+            let remedy = format!("write https://host:port in {}, or remove it", section.key("url"));
+            self.errors.push(&tls.path, "is not used: the URL does not begin with https://", remedy);
         }
-        self.foreign(&tls, &["client_ca"], &section.key("listen"));
+        self.reject_keys(&tls, &["client_ca"], &section.key("listen"));
         let files = ClientFiles {
             section: tls.path.clone(),
             ca: self.file(&tls, "ca", "name the authority of the server's certificate"),
@@ -74,20 +74,20 @@ impl Build<'_> {
             key: self.file(&tls, "key", "name the certificate's private key"),
             server_name: tls.text("server_name").map(str::to_owned),
         };
-        self.usable(&tls, files.check());
+        self.report_tls_error(&tls, files.check());
         Some(files)
     }
 
-    pub(super) fn file(&mut self, section: &Section<'_>, name: &str, mend: &str) -> PathBuf {
-        self.required(section, name, mend).into()
+    pub(super) fn file(&mut self, section: &Section<'_>, name: &str, remedy: &str) -> PathBuf {
+        self.required(section, name, remedy).into()
     }
 
-    /// Tells what is wrong with files, unless one of them is not even named.
-    pub(super) fn usable(&mut self, tls: &Section<'_>, checked: Result<(), KeyError>) {
+    /// Reports a problem with the TLS files, unless it is about a file that is not configured at all.
+    pub(super) fn report_tls_error(&mut self, tls: &Section<'_>, checked: Result<(), KeyError>) {
         if let Err(error) = checked
             && !error.file.as_os_str().is_empty()
         {
-            self.faults.push(
+            self.errors.push(
                 &tls.path,
                 error.to_string(),
                 "name PEM files that this user can read and that belong together",

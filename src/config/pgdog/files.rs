@@ -1,6 +1,6 @@
 //! The keys of PgDog's files that matter here. All others are ignored.
 
-use crate::config::{Faults, text};
+use crate::config::{ConfigErrors, text};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::path::Path;
@@ -41,7 +41,7 @@ pub struct Database {
 #[derive(Deserialize)]
 pub struct ShardedTable {
     pub database: String,
-    /// Without it, every table that has the column.
+    /// If absent, the entry applies to every table that has the column.
     pub name: Option<String>,
     pub schema: Option<String>,
     #[serde(default)]
@@ -57,7 +57,7 @@ pub struct OmnishardedTables {
 #[derive(Deserialize)]
 pub struct ShardedSchema {
     pub database: String,
-    /// Without it, every schema that no other entry names.
+    /// If absent, the entry applies to every schema that no other entry names.
     pub name: Option<String>,
     #[serde(default)]
     pub shard: usize,
@@ -84,16 +84,16 @@ pub struct User {
     pub cross_shard_disabled: Option<bool>,
 }
 
-/// Reads the file that an option names.
-pub fn read<T: DeserializeOwned>(path: &Path, option: &str) -> Result<T, Faults> {
-    let fault = |what: String, mend: &str| Faults::one(&path.display().to_string(), what, mend);
-    let name_it = format!("name the file that PgDog runs with by {option}");
-    let bytes = std::fs::read(path).map_err(|error| fault(format!("cannot be read: {error}"), &name_it))?;
-    let text = text::decode(bytes).map_err(|what| fault(what, "save it as UTF-8"))?;
+/// Reads the file given by the command-line option `option`.
+pub fn read<T: DeserializeOwned>(path: &Path, option: &str) -> Result<T, ConfigErrors> {
+    let file_error = |message: String, remedy: &str| ConfigErrors::one(&path.display().to_string(), message, remedy);
+    let hint = format!("name the file that PgDog runs with by {option}");
+    let bytes = std::fs::read(path).map_err(|error| file_error(format!("cannot be read: {error}"), &hint))?;
+    let text = text::decode(bytes).map_err(|message| file_error(message, "save it as UTF-8"))?;
     toml::from_str(&text).map_err(|error| {
-        // The error's own text quotes the line, which may hold a password.
+        // The error's `Display` text quotes the line, which may contain a password.
         let before = error.span().map_or(0, |span| span.start);
         let line = text.bytes().take(before).filter(|byte| *byte == b'\n').count() + 1;
-        fault(format!("line {line}: {}", error.message()), &format!("correct it, or {name_it}"))
+        file_error(format!("line {line}: {}", error.message()), &format!("correct it, or {hint}"))
     })
 }

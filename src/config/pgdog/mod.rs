@@ -1,17 +1,17 @@
-//! Writes a configuration from PgDog's. It reads files only, and copies no password.
+//! Generates a configuration from PgDog's. Only reads files, and never copies a password.
 
 mod files;
 mod shards;
 mod tables;
 mod users;
 
-use super::Faults;
+use super::ConfigErrors;
 use files::{PgDog, Users};
 use shards::Shard;
 use std::path::Path;
 use tables::ShardPlacement;
 
-/// A configuration, and what its reader should know.
+/// A generated configuration, with warnings for the user.
 #[derive(Debug)]
 pub struct Imported {
     /// The TOML. It begins with the warnings, as comments.
@@ -19,14 +19,14 @@ pub struct Imported {
     pub warnings: Vec<String>,
 }
 
-/// Reads `pgdog.toml`, and the `users.toml` that is named or lies beside it.
+/// Imports `pgdog.toml`, together with the given `users.toml` or the one in the same directory.
 ///
 /// # Errors
-/// A file that cannot be read, or shards that are not complete and distinct.
-pub fn import(path: &Path, users: Option<&Path>, database: Option<&str>) -> Result<Imported, Faults> {
+/// Fails if a file cannot be read, or if shards are missing or duplicated.
+pub fn import(path: &Path, users: Option<&Path>, database: Option<&str>) -> Result<Imported, ConfigErrors> {
     let pgdog: PgDog = files::read(path, "--from")?;
-    let beside = Some(path.with_file_name("users.toml")).filter(|beside| beside.exists());
-    let users: Option<Users> = users.or(beside.as_deref()).map(|path| files::read(path, "--users")).transpose()?;
+    let sibling = Some(path.with_file_name("users.toml")).filter(|beside| beside.exists());
+    let users: Option<Users> = users.or(sibling.as_deref()).map(|path| files::read(path, "--users")).transpose()?;
     let file = path.display().to_string();
     let database = shards::database(&pgdog, database, &file)?;
     let shards = shards::shards(&pgdog, database, &file)?;
@@ -70,9 +70,9 @@ const REPLICA: &str = r#"
 
 /// A shard's `[[source.servers]]`.
 fn server(database: &str, Shard { number, url, is_local }: &Shard, placement: &ShardPlacement<'_>) -> String {
-    // Slots belong to a whole server, which may hold shards of several databases.
-    let letter = |letter: char| if letter.is_ascii_alphanumeric() { letter.to_ascii_lowercase() } else { '_' };
-    let slot: String = database.chars().map(letter).take(40).collect();
+    // Slot names are unique per server, and a server may host shards of several databases.
+    let sanitize = |letter: char| if letter.is_ascii_alphanumeric() { letter.to_ascii_lowercase() } else { '_' };
+    let slot: String = database.chars().map(sanitize).take(40).collect();
     let optional = if *is_local { "# " } else { "" };
     let mut text = format!(
         "\n[[source.servers]]\nname = \"shard-{number}\"\nurl = {}\n{optional}password_file = \"replicator.password\"\n\
@@ -89,12 +89,12 @@ fn server(database: &str, Shard { number, url, is_local }: &Shard, placement: &S
     text
 }
 
-/// A TOML string. It has JSON's escapes, and needs one more.
+/// Quotes a TOML string. TOML uses JSON's escapes, but also requires DEL to be escaped.
 fn string(text: &str) -> String {
     serde_json::Value::from(text).to_string().replace('\x7f', "\\u007f")
 }
 
-/// TOML comments, which take no control characters.
+/// Formats text as TOML comments, which cannot contain control characters.
 fn comment(text: &str) -> String {
     text.lines().map(|line| format!("# {}\n", line.replace(char::is_control, " "))).collect()
 }

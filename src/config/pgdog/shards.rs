@@ -1,68 +1,68 @@
-//! Which database is meant, and where its shards are.
+//! Selects the database to import, and locates its shards.
 
 use super::files::{Database, General, PgDog};
-use crate::config::{Faults, value};
+use crate::config::{ConfigErrors, value};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;
 
 pub struct Shard {
     pub number: usize,
     pub url: String,
-    /// All of its hosts are this machine: it needs neither TLS nor a password.
+    /// Whether all of its hosts are this machine, so that it needs neither TLS nor a password.
     pub is_local: bool,
 }
 
-/// The database that was asked for, else the only sharded one, else the only one.
-pub fn database<'a>(pgdog: &'a PgDog, asked: Option<&str>, file: &str) -> Result<&'a str, Faults> {
+/// Returns the requested database, or else the only sharded one, or else the only one.
+pub fn database<'a>(pgdog: &'a PgDog, requested: Option<&str>, file: &str) -> Result<&'a str, ConfigErrors> {
     let names = |from_shard| -> BTreeSet<&str> {
         pgdog.databases.iter().filter(|entry| entry.shard >= from_shard).map(|entry| entry.name.as_str()).collect()
     };
     let (all, sharded) = (names(0), names(1));
     if all.is_empty() {
-        return Err(Faults::one(file, "has no [[databases]]", "name PgDog's pgdog.toml by --from"));
+        return Err(ConfigErrors::one(file, "has no [[databases]]", "name PgDog's pgdog.toml by --from"));
     }
     let only = |names: &BTreeSet<&'a str>| names.first().copied().filter(|_| names.len() == 1);
-    let (found, what) = match asked {
-        Some(asked) => (all.get(asked).copied(), format!("has no database {asked:?}")),
+    let (found, message) = match requested {
+        Some(requested) => (all.get(requested).copied(), format!("has no database {requested:?}")),
         None => (only(&sharded).or(only(&all)), "has several databases".to_owned()),
     };
-    found.ok_or_else(|| Faults::one(file, what, format!("choose one of {:?} by --database", Vec::from_iter(&all))))
+    found.ok_or_else(|| ConfigErrors::one(file, message, format!("choose one of {:?} by --database", Vec::from_iter(&all))))
 }
 
-/// The shards of a database, from 0 up.
-pub fn shards(pgdog: &PgDog, database: &str, file: &str) -> Result<Vec<Shard>, Faults> {
+/// Returns the shards of a database, in order from 0.
+pub fn shards(pgdog: &PgDog, database: &str, file: &str) -> Result<Vec<Shard>, ConfigErrors> {
     let mut entries: BTreeMap<usize, Vec<&Database>> = BTreeMap::new();
     for entry in pgdog.databases.iter().filter(|entry| entry.name == database) {
         entries.entry(entry.shard).or_default().push(entry);
     }
-    let mut faults = Faults::default();
-    let mut fault = |number, what: &str, mend: &str| {
-        faults.push(file, format!("shard {number} of database {database:?} {what}"), mend);
+    let mut errors = ConfigErrors::default();
+    let mut report = |number, message: &str, remedy: &str| {
+        errors.push(file, format!("shard {number} of database {database:?} {message}"), remedy);
     };
-    let (mut shards, mut places, mut next) = (Vec::new(), BTreeMap::new(), 0);
+    let (mut shards, mut seen, mut next) = (Vec::new(), BTreeMap::new(), 0);
     for (number, entries) in entries {
         if number > next {
-            fault(next, &format!("is missing, and the next one is {number}"), "add it to [[databases]]");
+            report(next, &format!("is missing, and the next one is {number}"), "add it to [[databases]]");
         }
         next = number.saturating_add(1);
         match writable(entries) {
-            Err((what, mend)) => fault(number, &what, mend),
+            Err((message, remedy)) => report(number, &message, remedy),
             Ok(hosts) => {
                 for host in &hosts {
-                    let other = *places.entry((host.address().to_lowercase(), host.database())).or_insert(number);
+                    let other = *seen.entry((host.address().to_lowercase(), host.database())).or_insert(number);
                     if other != number {
-                        let what = format!("is the same database as shard {other}, so every row would come twice");
-                        fault(number, &what, "correct its host, port or database_name");
+                        let message = format!("is the same database as shard {other}, so every row would come twice");
+                        report(number, &message, "correct its host, port or database_name");
                     }
                 }
                 shards.push(shard(number, &hosts, &pgdog.general));
             }
         }
     }
-    faults.or(shards)
+    errors.or(shards)
 }
 
-/// The hosts of a shard that may be its primary; or what is wrong with them, and how to fix it.
+/// Returns the hosts of a shard that may be its primary, or what is wrong with them and how to fix it.
 fn writable(mut hosts: Vec<&Database>) -> Result<Vec<&Database>, (String, &'static str)> {
     hosts.retain(|host| host.role() != "replica");
     let Some(first) = hosts.first() else {
@@ -91,10 +91,10 @@ fn shard(number: usize, hosts: &[&Database], general: &General) -> Shard {
     let mut url = format!("postgres://replicator@{}/{database}", addresses.join(","));
     let is_local = value::postgres_url(&url, &Default::default()).is_ok_and(|parts| parts.loopback);
     if !is_local {
-        let authority = general.tls_server_ca_certificate.as_deref();
-        let by_authority = authority.is_some() && general.tls_verify.eq_ignore_ascii_case("verify_ca");
-        url += if by_authority { "?sslmode=verify-ca" } else { "?sslmode=verify-full" };
-        url.extend(authority.map(|file| format!("&sslrootcert={}", encoded(file, "/"))));
+        let ca = general.tls_server_ca_certificate.as_deref();
+        let verify_ca = ca.is_some() && general.tls_verify.eq_ignore_ascii_case("verify_ca");
+        url += if verify_ca { "?sslmode=verify-ca" } else { "?sslmode=verify-full" };
+        url.extend(ca.map(|file| format!("&sslrootcert={}", encoded(file, "/"))));
     }
     Shard { number, url, is_local }
 }
@@ -108,7 +108,7 @@ impl Database {
         self.database_name.as_ref().unwrap_or(&self.name)
     }
 
-    /// `host:port`, as a URL has it.
+    /// Returns `host:port` in URL syntax.
     fn address(&self) -> String {
         let port = self.port.unwrap_or(5432);
         match self.host.trim_matches(['[', ']']).parse::<Ipv6Addr>() {
@@ -118,8 +118,8 @@ impl Database {
     }
 }
 
-/// Percent-encodes a part of a URL, except the characters of `kept`.
-fn encoded(text: &str, kept: &str) -> String {
-    let is_kept = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) || kept.as_bytes().contains(&byte);
-    text.bytes().map(|byte| if is_kept(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") }).collect()
+/// Percent-encodes a URL component, except for the characters in `allowed`.
+fn encoded(text: &str, allowed: &str) -> String {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) || allowed.as_bytes().contains(&byte);
+    text.bytes().map(|byte| if is_allowed(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") }).collect()
 }

@@ -1,28 +1,27 @@
-//! Which shard a table is read from. PgDog's rules, strongest first: listed as omnisharded; sharded by a key; in a schema
-//! of one shard; else omnisharded.
+//! Determines which shard a table is read from. PgDog's rules, in order of precedence: listed as omnisharded; sharded by a key; in a schema that lives on one shard; otherwise omnisharded.
 
 use super::files::{PgDog, ShardedTable};
-use crate::config::Faults;
+use crate::config::ConfigErrors;
 use crate::postgres::literal;
 use crate::record::table_name;
 use std::collections::BTreeSet;
 
-/// Tables as `include` and `exclude` name them.
+/// Table patterns, as used in `include` and `exclude`.
 type Patterns = BTreeSet<String>;
 
 pub struct ShardPlacement<'a> {
-    /// The shard that tables are read from which are not sharded.
+    /// The shard from which unsharded tables are read.
     home: usize,
     sharded: Vec<&'a ShardedTable>,
     omnisharded: Vec<&'a str>,
     /// Schemas that live on one shard.
     schemas: Vec<(&'a str, usize)>,
-    /// The file names everything that is sharded.
+    /// Whether the file lists everything that is sharded by name.
     is_listed: bool,
 }
 
 impl<'a> ShardPlacement<'a> {
-    pub fn of(pgdog: &'a PgDog, database: &str, shards: usize, file: &str) -> Result<Self, Faults> {
+    pub fn of(pgdog: &'a PgDog, database: &str, shards: usize, file: &str) -> Result<Self, ConfigErrors> {
         let sharded: Vec<_> = pgdog.sharded_tables.iter().filter(|table| table.database == database).collect();
         let lists = pgdog.omnisharded_tables.iter().filter(|list| list.database == database);
         let omnisharded: Vec<&str> = lists.flat_map(|list| &list.tables).map(String::as_str).collect();
@@ -32,28 +31,28 @@ impl<'a> ShardPlacement<'a> {
             placed.iter().filter_map(|schema| Some((schema.name.as_deref()?, schema.shard))).collect();
         let home = placed.iter().find(|schema| schema.name.is_none()).map_or(0, |schema| schema.shard);
 
-        let mut faults = Faults::default();
+        let mut errors = ConfigErrors::default();
         for schema in placed.iter().filter(|schema| schema.shard >= shards) {
-            let what =
+            let message =
                 format!("shard {} of database {database:?} is missing, and [[sharded_schemas]] names it", schema.shard);
-            faults.push(file, what, "add it to [[databases]]");
+            errors.push(file, message, "add it to [[databases]]");
         }
         let names = sharded.iter().flat_map(|table| [table.schema.as_deref(), table.name.as_deref()]).flatten();
         let names = names.chain(omnisharded.iter().copied()).chain(schemas.iter().map(|(name, _)| *name));
         for name in names.filter(|name| name.is_empty() || name.contains('*')) {
-            let what = format!("names the table or schema {name:?}, which `include` and `exclude` cannot name");
-            faults.push(file, what, "write a name that is not empty and has no `*`");
+            let message = format!("names the table or schema {name:?}, which `include` and `exclude` cannot name");
+            errors.push(file, message, "write a name that is not empty and has no `*`");
         }
         let is_listed = sharded.iter().all(|table| table.name.is_some()) && !(sharded.is_empty() && placed.is_empty());
-        faults.or(Self { home, sharded, omnisharded, schemas, is_listed })
+        errors.or(Self { home, sharded, omnisharded, schemas, is_listed })
     }
 
     /// A shard's `include` and `exclude`.
     pub fn rules(&self, shard: usize) -> (Patterns, Patterns) {
-        let whole = |(schema, _): &(&str, usize)| table_name(schema, "*");
+        let all_tables = |(schema, _): &(&str, usize)| table_name(schema, "*");
         let elsewhere = self.schemas.iter().filter(|(schema, at)| *at != shard && self.is_on_one_shard(schema));
         if shard == self.home {
-            return (Patterns::new(), elsewhere.map(whole).collect());
+            return (Patterns::new(), elsewhere.map(all_tables).collect());
         }
         let omnisharded = self.omnisharded.iter().map(|table| table_name("*", table));
         if !self.is_listed {
@@ -61,21 +60,21 @@ impl<'a> ShardPlacement<'a> {
         }
         let named =
             |table: &&ShardedTable| Some(table_name(table.schema.as_deref().unwrap_or("*"), table.name.as_ref()?));
-        let here = self.schemas.iter().filter(|(_, at)| *at == shard).map(whole);
+        let here = self.schemas.iter().filter(|(_, at)| *at == shard).map(all_tables);
         let include: Patterns = self.sharded.iter().filter_map(named).chain(here).collect();
         // An empty `include` would mean every table.
         let exclude = if include.is_empty() { ["*.*".to_owned()].into() } else { omnisharded.collect() };
         (include, exclude)
     }
 
-    /// Whether no stronger rule can put rows of a schema on other shards than its own.
+    /// Whether a schema's rows are only on its own shard, because no rule of higher precedence can place them elsewhere.
     fn is_on_one_shard(&self, schema: &str) -> bool {
         let is_outside =
-            |table: &&ShardedTable| table.name.is_some() && table.schema.as_ref().is_some_and(|its| its != schema);
+            |table: &&ShardedTable| table.name.is_some() && table.schema.as_ref().is_some_and(|name| name != schema);
         self.omnisharded.is_empty() && self.sharded.iter().all(is_outside)
     }
 
-    /// What becomes of the tables that the file does not name.
+    /// Returns a warning that explains how tables that the file does not list are handled.
     pub fn warning(&self) -> String {
         let home = self.home;
         if self.is_listed {

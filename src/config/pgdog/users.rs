@@ -1,10 +1,10 @@
-//! Whose writes PgDog commits shard by shard. untorn cannot join those.
+//! Warns about users whose writes PgDog commits shard by shard. untorn cannot make those atomic.
 
 use super::files::{General, User, Users};
 
 pub fn warnings(general: &General, users: Option<&Users>, database: &str) -> Vec<String> {
     let has_access = |user: &&User| {
-        user.all_databases || user.database == database || user.databases.iter().any(|its| its == database)
+        user.all_databases || user.database == database || user.databases.iter().any(|name| name == database)
     };
     let users: Vec<&User> = users.iter().flat_map(|file| &file.users).filter(has_access).collect();
     if users.is_empty() {
@@ -18,18 +18,18 @@ pub fn warnings(general: &General, users: Option<&Users>, database: &str) -> Vec
     users.iter().filter_map(|user| warning(general, user, &format!("user {:?}", user.name))).collect()
 }
 
-fn warning(general: &General, user: &User, who: &str) -> Option<String> {
+fn warning(general: &General, user: &User, subject: &str) -> Option<String> {
     if user.cross_shard_disabled.unwrap_or(general.cross_shard_disabled) {
         None
     } else if !user.two_phase_commit.unwrap_or(general.two_phase_commit) {
         Some(format!(
-            "{who} has no two-phase commit.\n\
+            "{subject} has no two-phase commit.\n\
              Its transactions over several shards commit shard by shard, and the replica can show a part of one.\n\
              Set two_phase_commit = true and two_phase_commit_auto = true for it in PgDog."
         ))
     } else if !user.two_phase_commit_auto.unwrap_or(general.two_phase_commit_auto) {
         Some(format!(
-            "{who} has two-phase commit only between BEGIN and COMMIT.\n\
+            "{subject} has two-phase commit only between BEGIN and COMMIT.\n\
              Its single statements over several shards commit shard by shard, and the replica can show a part of one.\n\
              Set two_phase_commit_auto = true for it in PgDog."
         ))

@@ -1,4 +1,4 @@
-//! Answers in JSON. Values are written as `untorn scan` writes them.
+//! JSON encoding of results. Values are formatted as `untorn scan` formats them.
 
 use crate::admin::scan::{self, JsonForm};
 use crate::console::database::Values;
@@ -7,22 +7,22 @@ use crate::console::error::SqlError;
 use crate::console::values::types::Type;
 use serde_json::{Value, json};
 
-/// Writes the rows of one statement.
+/// Encodes the rows of one statement.
 #[derive(Default)]
 pub struct Columns(Vec<JsonForm>);
 
 impl Columns {
-    /// Also answers their description.
-    pub fn of(fields: &[Field]) -> (Self, Value) {
-        let name = |field: &Field| Type::from_oid(field.type_oid).map(|of| of.name().to_owned()).unwrap_or_default();
+    /// Returns the encoder for these columns, and their description in JSON.
+    pub fn new(fields: &[Field]) -> (Self, Value) {
+        let type_name = |field: &Field| Type::from_oid(field.type_oid).map(|ty| ty.name().to_owned()).unwrap_or_default();
         let described = fields.iter().map(|field| {
-            json!({ "name": field.name, "type": name(field), "type_oid": field.type_oid, "type_mod": field.type_modifier })
+            json!({ "name": field.name, "type": type_name(field), "type_oid": field.type_oid, "type_mod": field.type_modifier })
         });
-        let forms = fields.iter().map(|field| JsonForm::of(&name(field)));
+        let forms = fields.iter().map(|field| JsonForm::of(&type_name(field)));
         (Self(forms.collect()), json!({ "columns": described.collect::<Value>() }))
     }
 
-    pub fn row(&self, values: &Values, out: &mut String) {
+    pub fn write_row(&self, values: &Values, out: &mut String) {
         out.push('[');
         for (index, (value, form)) in values.iter().zip(&self.0).enumerate() {
             if index > 0 {
@@ -50,7 +50,7 @@ pub fn error(error: &SqlError) -> Value {
 }
 
 pub fn notice(severity: &str, notice: &SqlError) -> Value {
-    let mut told = error(notice);
-    told["severity"] = severity.to_ascii_lowercase().into();
-    told
+    let mut object = error(notice);
+    object["severity"] = severity.to_ascii_lowercase().into();
+    object
 }

@@ -1,14 +1,14 @@
 //! `POST /sql` and the WebSocket at `/ws`.
 
-mod admit;
+mod auth;
 mod json;
 mod post;
 pub mod request;
 mod socket;
 
 use super::Console;
-use crate::limits::{CONSOLE_LOGIN, CONSOLE_MESSAGE_BYTES_MAX, GRPC_HEADER_BYTES_MAX};
-use admit::Caller;
+use crate::limits::{CONSOLE_LOGIN_TIMEOUT, CONSOLE_MESSAGE_BYTES_MAX, GRPC_HEADER_BYTES_MAX};
+use auth::Caller;
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::routing::{get, post};
@@ -22,11 +22,11 @@ use tokio::sync::mpsc;
 
 pub(super) async fn serve(console: Arc<Console>, tcp: TcpStream, address: SocketAddr) {
     let is_loopback = tcp.local_addr().is_ok_and(|local| local.ip().to_canonical().is_loopback());
-    let door = &console.door;
-    let arrival =
-        if door.has_tls() { door.secure(tcp, address, "http/1.1").await } else { Some(door.plain(tcp, address)) };
-    let Some((connection, peer)) = arrival else { return };
-    let (alive, mut all_gone) = mpsc::channel(1);
+    let authenticator = &console.authenticator;
+    let accepted =
+        if authenticator.has_tls() { authenticator.accept_tls(tcp, address, "http/1.1").await } else { Some(authenticator.accept_plain(tcp, address)) };
+    let Some((connection, peer)) = accepted else { return };
+    let (alive, mut all_finished) = mpsc::channel(1);
     let stopping = console.stopping.clone();
     let routes = Router::new()
         .route("/sql", post(post::sql))
@@ -34,7 +34,7 @@ pub(super) async fn serve(console: Arc<Console>, tcp: TcpStream, address: Socket
         .layer(DefaultBodyLimit::max(CONSOLE_MESSAGE_BYTES_MAX))
         .with_state(Caller { console, peer, is_loopback, _alive: alive });
     let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(CONSOLE_LOGIN).max_buf_size(4 * GRPC_HEADER_BYTES_MAX as usize);
+    http.timer(TokioTimer::new()).header_read_timeout(CONSOLE_LOGIN_TIMEOUT).max_buf_size(4 * GRPC_HEADER_BYTES_MAX as usize);
     let mut served =
         Box::pin(http.serve_connection(TokioIo::new(connection), TowerToHyperService::new(routes)).with_upgrades());
     if stopping.run_until_cancelled(served.as_mut()).await.is_none() {
@@ -42,6 +42,6 @@ pub(super) async fn serve(console: Arc<Console>, tcp: TcpStream, address: Socket
         let _ = served.as_mut().await;
     }
     drop(served);
-    // A WebSocket, or a commit whose client has left, goes on in a task of its own, and counts as this connection.
-    all_gone.recv().await;
+    // A WebSocket, or a commit whose client has disconnected, continues in a separate task, and still counts as this connection.
+    all_finished.recv().await;
 }

@@ -1,11 +1,11 @@
 //! `POST /sql`: a session that lives for one request.
 
-use super::admit::{self, Caller};
+use super::auth::{self, Caller};
 use super::json::{self, Columns};
 use super::request::{Request, malformed};
 use crate::console::error::{Result, SqlError};
 use crate::console::session::{Client, Protocol, Reply, Session};
-use crate::limits::{CONSOLE_ANSWER_BYTES_MAX, CONSOLE_MESSAGE_BYTES_MAX, CONSOLE_STALL};
+use crate::limits::{CONSOLE_RESPONSE_BYTES_MAX, CONSOLE_MESSAGE_BYTES_MAX, CONSOLE_STALL_TIMEOUT};
 use async_trait::async_trait;
 use axum::body::{Body, to_bytes};
 use axum::extract::State;
@@ -16,45 +16,45 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 pub async fn sql(State(caller): State<Caller>, headers: HeaderMap, body: Body) -> Response {
-    match answer(caller, headers, body).await {
+    match handle(caller, headers, body).await {
         Ok(results) => ([(header::CONTENT_TYPE, "application/json")], results).into_response(),
-        Err(error) => admit::refusal(&error),
+        Err(error) => auth::error_response(&error),
     }
 }
 
-async fn answer(caller: Caller, headers: HeaderMap, body: Body) -> Result<String> {
-    caller.refuse_other_sites(&headers)?;
-    let login = caller.log_in(admit::credentials(&headers)).await?;
-    let body = timeout(CONSOLE_STALL, to_bytes(body, CONSOLE_MESSAGE_BYTES_MAX))
+async fn handle(caller: Caller, headers: HeaderMap, body: Body) -> Result<String> {
+    caller.reject_cross_site(&headers)?;
+    let login = caller.log_in(auth::credentials(&headers)).await?;
+    let body = timeout(CONSOLE_STALL_TIMEOUT, to_bytes(body, CONSOLE_MESSAGE_BYTES_MAX))
         .await
         .map_err(|_| malformed("its body does not end"))?;
     let too_long =
         |_| SqlError::new("54000", format!("a request is cut off, or longer than {CONSOLE_MESSAGE_BYTES_MAX} bytes"));
-    let request = Request::read(&body.map_err(too_long)?)?;
+    let request = Request::parse(&body.map_err(too_long)?)?;
     if !request.has_statements() {
         return Err(malformed("there is no query"));
     }
     let (mut session, warnings) = Session::open(&caller.console, login, &request.settings())?;
     warnings.into_iter().next().map_or(Ok(()), Err)?;
-    let (mut send, answered) = oneshot::channel();
-    // This future is dropped when the client leaves, and a commit must not be.
+    let (mut sender, response) = oneshot::channel();
+    // This future is dropped if the client disconnects, which must not interrupt a commit.
     tokio::spawn(async move {
-        let (_caller, cancel, mut results) = (caller, session.canceller(), Results::default());
+        let (_caller, cancel, mut results) = (caller, session.cancel_handle(), Results::default());
         tokio::select! {
             () = request.run(&mut session, &mut results) => {}
-            never = async { send.closed().await; cancel.abandon().await } => match never {},
+            never = async { sender.closed().await; cancel.abandon().await } => match never {},
         }
         drop(session);
-        let _ = send.send(format!("{{\"results\":[{}]}}\n", results.done));
+        let _ = sender.send(format!("{{\"results\":[{}]}}\n", results.finished));
     });
-    answered.await.map_err(|_| SqlError::new("XX000", "the request ended without an answer; see the daemon's log"))
+    response.await.map_err(|_| SqlError::new("XX000", "the request ended without an answer; see the daemon's log"))
 }
 
 #[derive(Default)]
 struct Results {
-    /// Those of the statements that are over, with commas between them.
-    done: String,
-    /// Of the running statement.
+    /// The results of the finished statements, separated by commas.
+    finished: String,
+    /// The column description of the running statement.
     description: Option<Value>,
     columns: Columns,
     rows: String,
@@ -63,9 +63,9 @@ struct Results {
 
 impl Results {
     fn finish(&mut self, members: &str) {
-        let comma = if self.done.is_empty() { "" } else { "," };
+        let comma = if self.finished.is_empty() { "" } else { "," };
         let notices = Value::from(std::mem::take(&mut self.notices)).to_string();
-        self.done.extend([comma, "{", members, ",\"notices\":", &notices, "}"]);
+        self.finished.extend([comma, "{", members, ",\"notices\":", &notices, "}"]);
         (self.description, self.rows) = (None, String::new());
     }
 }
@@ -79,14 +79,14 @@ impl Client for Results {
     fn push(&mut self, reply: Reply<'_>) {
         match reply {
             Reply::Fields(fields, _) => {
-                let (columns, description) = Columns::of(fields);
+                let (columns, description) = Columns::new(fields);
                 (self.columns, self.description) = (columns, Some(description));
             }
             Reply::Row(values) => {
                 if !self.rows.is_empty() {
                     self.rows.push(',');
                 }
-                self.columns.row(values, &mut self.rows);
+                self.columns.write_row(values, &mut self.rows);
             }
             Reply::Complete(tag) => self.finish(&match &self.description {
                 Some(columns) => format!("\"tag\":{},\"desc\":{columns},\"rows\":[{}]", Value::from(tag), self.rows),
@@ -99,14 +99,14 @@ impl Client for Results {
     }
 
     fn is_full(&self) -> bool {
-        self.done.len() + self.rows.len() > CONSOLE_ANSWER_BYTES_MAX
+        self.finished.len() + self.rows.len() > CONSOLE_RESPONSE_BYTES_MAX
     }
 
     async fn flush(&mut self) -> Result {
         if !self.is_full() {
             return Ok(());
         }
-        let message = format!("the answer is longer than {} MiB", CONSOLE_ANSWER_BYTES_MAX >> 20);
+        let message = format!("the answer is longer than {} MiB", CONSOLE_RESPONSE_BYTES_MAX >> 20);
         Err(SqlError::new("54000", message).with_hint("Ask for less, or use /ws, which streams."))
     }
 }

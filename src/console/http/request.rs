@@ -1,4 +1,4 @@
-//! What a client asks in JSON.
+//! A client's JSON request.
 
 use crate::console::database::Values;
 use crate::console::error::{Result, SqlError};
@@ -11,15 +11,15 @@ use std::collections::BTreeMap;
 #[derive(Deserialize, Default, Debug)]
 #[serde(deny_unknown_fields, default)]
 pub struct Request {
-    /// Statements with semicolons between them; one, where there are `params`.
+    /// Statements separated by semicolons, or a single statement if there are `params`.
     query: Option<String>,
     params: Option<Vec<Value>>,
     queries: Option<Vec<Query>>,
-    /// Of a WebSocket's first message.
+    /// Only in the first message on a WebSocket.
     pub user: Option<String>,
     pub password: Option<String>,
     options: BTreeMap<String, Value>,
-    /// A WebSocket's running statement is to end.
+    /// Cancels the WebSocket's running statement.
     pub cancel: bool,
 }
 
@@ -33,8 +33,8 @@ struct Query {
 
 impl Request {
     /// # Errors
-    /// It is not JSON of this shape.
-    pub fn read(bytes: &[u8]) -> Result<Self> {
+    /// Fails if the bytes are not a valid JSON request.
+    pub fn parse(bytes: &[u8]) -> Result<Self> {
         let request: Self = serde_json::from_slice(bytes).map_err(malformed)?;
         if request.query.is_some() && request.queries.is_some() {
             return Err(malformed("there are both query and queries"));
@@ -48,7 +48,7 @@ impl Request {
         self.query.is_some() || self.queries.is_some()
     }
 
-    pub(super) fn has_greeting(&self) -> bool {
+    pub(super) fn has_startup_fields(&self) -> bool {
         self.user.is_some() || self.password.is_some() || !self.options.is_empty()
     }
 
@@ -56,7 +56,7 @@ impl Request {
         self.options.iter().map(|(name, value)| (name.clone(), text(value))).collect()
     }
 
-    /// Runs its statements up to the first error. Without `BEGIN` they are one transaction.
+    /// Runs the request's statements up to the first error. Without `BEGIN` they form one transaction.
     pub(super) async fn run(self, session: &mut Session, client: &mut dyn Client) {
         let queries = match (self.query, self.params) {
             (Some(query), None) => return session.query(&query, client).await,
@@ -66,11 +66,11 @@ impl Request {
         for Query { query, params } in queries {
             let parameters: Values =
                 params.iter().map(|value| (!value.is_null()).then(|| text(value).into())).collect();
-            let mut done = session.run_with(&query, parameters, client).await;
-            if done.is_ok() && client.is_full() {
-                done = client.flush().await;
+            let mut result = session.run_with_parameters(&query, parameters, client).await;
+            if result.is_ok() && client.is_full() {
+                result = client.flush().await;
             }
-            if let Err(error) = done {
+            if let Err(error) = result {
                 return session.fail(&error, client);
             }
             tokio::task::consume_budget().await;
@@ -79,12 +79,12 @@ impl Request {
     }
 }
 
-/// A string as it is, everything else as JSON.
+/// Returns a string unchanged, and any other value as JSON text.
 fn text(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-pub(super) fn malformed(why: impl std::fmt::Display) -> SqlError {
-    SqlError::new("08P01", format!("invalid request: {why}"))
+pub(super) fn malformed(reason: impl std::fmt::Display) -> SqlError {
+    SqlError::new("08P01", format!("invalid request: {reason}"))
         .with_hint(r#"Send {"query": "…"} or {"queries": [{"query": "…", "params": […]}]}."#)
 }

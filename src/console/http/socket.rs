@@ -1,12 +1,12 @@
 //! `/ws`: a session that lives as long as its WebSocket.
 
-use super::admit::{self, Caller, Credentials};
+use super::auth::{self, Caller, Credentials};
 use super::json::{self, Columns};
 use super::request::{Request, malformed};
 use crate::console::error::{Result, SqlError};
 use crate::console::session::{Cancel, Client, Protocol, Reply, Session};
 use crate::limits::{
-    CONSOLE_BUFFER_BYTES, CONSOLE_IDLE_BUFFER_BYTES, CONSOLE_LOGIN, CONSOLE_MESSAGE_BYTES_MAX, CONSOLE_STALL,
+    CONSOLE_BUFFER_BYTES, CONSOLE_IDLE_BUFFER_BYTES, CONSOLE_LOGIN_TIMEOUT, CONSOLE_MESSAGE_BYTES_MAX, CONSOLE_STALL_TIMEOUT,
 };
 use async_trait::async_trait;
 use axum::extract::State;
@@ -22,33 +22,33 @@ use std::fmt::Display;
 use tokio::time::timeout;
 
 pub async fn upgrade(State(caller): State<Caller>, headers: HeaderMap, upgrade: WebSocketUpgrade) -> Response {
-    if let Err(error) = caller.refuse_other_sites(&headers) {
-        return admit::refusal(&error);
+    if let Err(error) = caller.reject_cross_site(&headers) {
+        return auth::error_response(&error);
     }
-    let credentials = admit::credentials(&headers);
+    let credentials = auth::credentials(&headers);
     let upgrade = upgrade.max_message_size(CONSOLE_MESSAGE_BYTES_MAX).max_frame_size(CONSOLE_MESSAGE_BYTES_MAX);
     upgrade.read_buffer_size(CONSOLE_IDLE_BUFFER_BYTES).on_upgrade(async move |socket| {
         let (sink, stream) = socket.split();
         let mut output = Output { sink, messages: Vec::new(), bytes: 0, columns: Columns::default(), is_broken: false };
-        if let Err(error) = converse(&caller, credentials, Input { stream, early: VecDeque::new() }, &mut output).await
+        if let Err(error) = run_session(&caller, credentials, Input { stream, queued: VecDeque::new() }, &mut output).await
         {
             output.push(Reply::Error(&error));
         }
         if output.flush().await.is_ok() {
-            let _ = timeout(CONSOLE_STALL, output.sink.close()).await;
+            let _ = timeout(CONSOLE_STALL_TIMEOUT, output.sink.close()).await;
         }
     })
 }
 
-/// An error is why the socket is closed.
-async fn converse(caller: &Caller, credentials: Option<Credentials>, mut input: Input, output: &mut Output) -> Result {
-    let first = timeout(CONSOLE_LOGIN, input.next()).await.map_err(|_| malformed("no first message has come"))?;
+/// Runs a session on the WebSocket. An error is the reason for closing the socket.
+async fn run_session(caller: &Caller, credentials: Option<Credentials>, mut input: Input, output: &mut Output) -> Result {
+    let first = timeout(CONSOLE_LOGIN_TIMEOUT, input.next()).await.map_err(|_| malformed("no first message has come"))?;
     let Some(first) = first.transpose()? else { return Ok(()) };
     let credentials = first.user.clone().map(|user| (user, first.password.clone().unwrap_or_default())).or(credentials);
     let (mut session, warnings) = Session::open(&caller.console, caller.log_in(credentials).await?, &first.settings())?;
     warnings.into_iter().next().map_or(Ok(()), Err)?;
     session.report_settings(output);
-    let (cancel, mut request) = (session.canceller(), Ok(first));
+    let (cancel, mut request) = (session.cancel_handle(), Ok(first));
     loop {
         match request {
             Ok(request) => tokio::select! {
@@ -62,25 +62,25 @@ async fn converse(caller: &Caller, credentials: Option<Credentials>, mut input: 
         output.flush().await?;
         request = tokio::select! {
             biased;
-            why = session.expiry() => return Err(why),
+            reason = session.expiry() => return Err(reason),
             next = input.next_statements() => match next {
                 Some(request) => request,
                 None => return Ok(()),
             },
         };
-        session.check_still_leads()?;
-        cancel.forget();
+        session.check_still_leader()?;
+        cancel.reset();
     }
 }
 
 struct Input {
     stream: SplitStream<WebSocket>,
-    /// Those that came while another ran, each with its bytes. What is beyond a buffer's worth waits at the kernel.
-    early: VecDeque<(usize, Result<Request>)>,
+    /// Requests that arrived while another was running, each with its size in bytes. Anything beyond one buffer's worth stays in the kernel's socket buffer.
+    queued: VecDeque<(usize, Result<Request>)>,
 }
 
 impl Input {
-    /// `None` where the client has left.
+    /// Reads the next request from the socket. Returns `None` if the client has disconnected.
     async fn read(&mut self) -> Option<(usize, Result<Request>)> {
         loop {
             let bytes = match self.stream.next().await? {
@@ -89,13 +89,13 @@ impl Input {
                 Ok(message) => message.into_data(),
                 Err(error) => return Some((0, Err(malformed(error)))),
             };
-            return Some((bytes.len(), Request::read(&bytes)));
+            return Some((bytes.len(), Request::parse(&bytes)));
         }
     }
 
     async fn next(&mut self) -> Option<Result<Request>> {
-        let (_, request) = match self.early.pop_front() {
-            Some(early) => early,
+        let (_, request) = match self.queued.pop_front() {
+            Some(queued) => queued,
             None => self.read().await?,
         };
         Some(request)
@@ -104,9 +104,9 @@ impl Input {
     async fn next_statements(&mut self) -> Option<Result<Request>> {
         loop {
             return Some(match self.next().await? {
-                // Its statement has ended by itself.
+                // The statement to cancel has already finished.
                 Ok(request) if request.cancel => continue,
-                Ok(request) if request.has_greeting() => {
+                Ok(request) if request.has_startup_fields() => {
                     Err(malformed("only the first message has user, password and options"))
                 }
                 Ok(request) if !request.has_statements() => Err(malformed("there is no query")),
@@ -115,12 +115,12 @@ impl Input {
         }
     }
 
-    /// Listens while a request runs.
+    /// Reads ahead while a request runs, to notice a cancel request or a disconnect.
     async fn watch(&mut self, cancel: &Cancel) -> Infallible {
-        while self.early.iter().map(|early| early.0 + size_of_val(early)).sum::<usize>() < CONSOLE_BUFFER_BYTES {
+        while self.queued.iter().map(|queued| queued.0 + size_of_val(queued)).sum::<usize>() < CONSOLE_BUFFER_BYTES {
             match self.read().await {
-                Some((_, Ok(request))) if request.cancel => cancel.ask(),
-                Some(early) => self.early.push_back(early),
+                Some((_, Ok(request))) if request.cancel => cancel.request(),
+                Some(queued) => self.queued.push_back(queued),
                 None => return cancel.abandon().await,
             }
         }
@@ -156,24 +156,24 @@ impl Client for Output {
                 self.put("CommandStarting", json!({ "has_rows": has_rows, "is_streaming": is_streaming }));
             }
             Reply::Fields(fields, _) => {
-                let (columns, description) = Columns::of(fields);
+                let (columns, description) = Columns::new(fields);
                 self.columns = columns;
                 self.put("Rows", description);
             }
             Reply::Row(values) => {
                 let mut row = String::new();
-                self.columns.row(values, &mut row);
+                self.columns.write_row(values, &mut row);
                 self.put("Row", row);
             }
             Reply::Complete(tag) => self.put("CommandComplete", Value::from(tag)),
             Reply::Notice(severity, notice) => self.put("Notice", json::notice(severity, notice)),
             Reply::Error(error) => self.put("Error", json::error(error)),
             Reply::Setting(name, value) => self.put("ParameterStatus", json!({ "name": name, "value": value })),
-            Reply::Ready(letter) => self.put("ReadyForQuery", json!(char::from(letter))),
-            Reply::CopyBegins { .. }
-            | Reply::CopyWanted { .. }
+            Reply::Ready(status) => self.put("ReadyForQuery", json!(char::from(status))),
+            Reply::CopyOut { .. }
+            | Reply::CopyIn { .. }
             | Reply::CopyData(_)
-            | Reply::CopyEnds
+            | Reply::CopyDone
             | Reply::Suspended
             | Reply::Empty => {}
         }
@@ -187,7 +187,7 @@ impl Client for Output {
         self.bytes = 0;
         let mut messages = futures::stream::iter(std::mem::take(&mut self.messages)).map(Message::text).map(Ok);
         self.is_broken =
-            self.is_broken || !matches!(timeout(CONSOLE_STALL, self.sink.send_all(&mut messages)).await, Ok(Ok(())));
+            self.is_broken || !matches!(timeout(CONSOLE_STALL_TIMEOUT, self.sink.send_all(&mut messages)).await, Ok(Ok(())));
         if self.is_broken { Err(SqlError::new("08006", "the client is gone, or takes no answers")) } else { Ok(()) }
     }
 }

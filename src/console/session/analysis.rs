@@ -1,4 +1,4 @@
-//! What is known of a statement before it runs.
+//! Statement analysis: what is known about a statement before it runs.
 
 use super::machine::{Event, Kind};
 use super::{Client, Session, subscribe};
@@ -16,41 +16,41 @@ pub(super) struct Analysis {
     pub statement: Statement,
     pub kind: Kind,
     pub parameters: Vec<u32>,
-    /// Those of a `FETCH` are its cursor's: [`Session::fields`].
+    /// The result columns. A `FETCH` uses those of its cursor instead; see [`Session::fields`].
     pub fields: Option<Arc<[Field]>>,
     pub subject: Subject,
 }
 
-/// What was looked up for a statement.
+/// The object that a statement was resolved to.
 pub(super) enum Subject {
     Nothing,
     Prepared(Arc<dyn Prepared>),
     Table(Arc<Table>),
-    /// The statement within it.
+    /// The nested statement.
     Inner(Arc<Analysis>),
 }
 
 impl Analysis {
-    fn of(statement: Statement, kind: Kind) -> Self {
+    fn new(statement: Statement, kind: Kind) -> Self {
         Self { statement, kind, parameters: Vec::new(), fields: None, subject: Subject::Nothing }
     }
 
-    fn answering(self, fields: impl Into<Arc<[Field]>>) -> Self {
+    fn with_fields(self, fields: impl Into<Arc<[Field]>>) -> Self {
         Self { fields: Some(fields.into()), ..self }
     }
 
-    /// Takes the types that a client names. One that nobody knows is text.
-    fn declaring(mut self, declared: &[u32]) -> Self {
+    /// Applies the parameter types that the client declared. A type that is neither declared nor inferred defaults to text.
+    fn with_declared_types(mut self, declared: &[u32]) -> Self {
         self.parameters.resize(self.parameters.len().max(declared.len()), 0);
-        for (index, known) in self.parameters.iter_mut().enumerate() {
-            let candidates = declared.get(index).copied().into_iter().chain([*known]);
-            *known =
+        for (index, inferred) in self.parameters.iter_mut().enumerate() {
+            let candidates = declared.get(index).copied().into_iter().chain([*inferred]);
+            *inferred =
                 candidates.into_iter().find(|oid| ![0, Type::UNKNOWN.oid()].contains(oid)).unwrap_or(Type::TEXT.oid());
         }
         self
     }
 
-    /// About what it takes in memory.
+    /// Returns the approximate memory usage, in bytes.
     pub fn bytes(&self) -> usize {
         self.statement.query().map_or(0, |query| query.text.len()) + 4 * self.parameters.len()
     }
@@ -61,19 +61,19 @@ impl Session {
         Arc::clone(&self.shared) as _
     }
 
-    /// Asks the machine first: after a failure or a recorded statement, its refusal says more than a table that is missing.
-    pub(super) async fn analyse(
+    /// Analyzes a statement. The state machine is consulted first: after a failure or a deferred statement, its error is more informative than a missing table.
+    pub(super) async fn analyze(
         &mut self,
         statement: Statement,
         declared: &[u32],
         client: &mut dyn Client,
     ) -> Result<Arc<Analysis>> {
-        self.may_prepare(&statement, client)?;
+        self.check_can_prepare(&statement, client)?;
         self.look_up(statement, declared).await
     }
 
-    pub(super) fn may_prepare(&mut self, statement: &Statement, client: &mut dyn Client) -> Result {
-        if statement.is_exit() {
+    pub(super) fn check_can_prepare(&mut self, statement: &Statement, client: &mut dyn Client) -> Result {
+        if statement.is_transaction_exit() {
             return Ok(());
         }
         let is_query = statement.query().is_some() || matches!(statement, Statement::Subscribe(_));
@@ -85,52 +85,52 @@ impl Session {
             let analysis = match &statement {
                 Statement::Query(query) => {
                     let prepared = self.prepare(query, declared).await?;
-                    of_the_engine(statement, prepared)
+                    analyze_prepared(statement, prepared)
                 }
                 Statement::Declare { inner, .. } | Statement::Copy { inner, .. } => {
                     let inner = self.look_up((**inner).clone(), declared).await?;
-                    around(statement, inner)?
+                    analyze_wrapper(statement, inner)?
                 }
-                Statement::CopyFrom(asked) => {
-                    let inner = self.look_up(Statement::Query(asked.columns.clone()), &[]).await?;
-                    Analysis { subject: Subject::Inner(inner), ..Analysis::of(statement, Kind::Write) }
+                Statement::CopyFrom(copy) => {
+                    let inner = self.look_up(Statement::Query(copy.columns.clone()), &[]).await?;
+                    Analysis { subject: Subject::Inner(inner), ..Analysis::new(statement, Kind::Write) }
                 }
                 Statement::Prepare { inner, types, .. } => {
                     let inner = self.look_up((**inner).clone(), &oids(types)?).await?;
-                    Analysis { subject: Subject::Inner(inner), ..Analysis::of(statement, Kind::Handle) }
+                    Analysis { subject: Subject::Inner(inner), ..Analysis::new(statement, Kind::Handle) }
                 }
-                _ => self.own(statement)?,
+                _ => self.analyze_utility(statement)?,
             };
-            Ok(Arc::new(analysis.declaring(declared)))
+            Ok(Arc::new(analysis.with_declared_types(declared)))
         })
     }
 
     pub(super) async fn prepare(&mut self, query: &Query, declared: &[u32]) -> Result<Arc<dyn Prepared>> {
-        let open = |oid: &u32| if *oid == Type::UNKNOWN.oid() { 0 } else { *oid };
-        let (context, declared) = (self.context(), declared.iter().map(open).collect::<Vec<_>>());
+        let unknown_to_zero = |oid: &u32| if *oid == Type::UNKNOWN.oid() { 0 } else { *oid };
+        let (context, declared) = (self.context(), declared.iter().map(unknown_to_zero).collect::<Vec<_>>());
         let prepared = self.shared.console.engine.prepare(&query.text, &declared, &context);
-        self.watch.over(prepared).await.map_err(|error| query.place(error))
+        self.interrupts.run(prepared).await.map_err(|error| query.adjust_position(error))
     }
 
-    fn own(&self, statement: Statement) -> Result<Analysis> {
+    fn analyze_utility(&self, statement: Statement) -> Result<Analysis> {
         let text = |name: &str| field(name, &Type::TEXT);
-        let analysis = |kind| Analysis::of(statement.clone(), kind);
+        let analysis = |kind| Analysis::new(statement.clone(), kind);
         Ok(match &statement {
             Statement::Unsupported(error) => return Err(error.clone()),
             Statement::Set { .. } | Statement::ResetAll => analysis(Kind::Setting),
-            Statement::Show(None) => analysis(Kind::Setting).answering([text("name"), text("setting")]),
+            Statement::Show(None) => analysis(Kind::Setting).with_fields([text("name"), text("setting")]),
             Statement::Show(Some(name)) => {
                 let (name, _) = self.shared.lock_settings().find(name).ok_or_else(|| settings::unknown(name))?;
-                analysis(Kind::Setting).answering([text(&name)])
+                analysis(Kind::Setting).with_fields([text(&name)])
             }
-            Statement::ShowView(name) => analysis(Kind::Constant).answering(self.shared.console.view(name)?.fields()),
-            Statement::ExplainTransaction(_) => analysis(Kind::Constant).answering(views::transactions::fields()),
+            Statement::ShowView(name) => analysis(Kind::Constant).with_fields(self.shared.console.view(name)?.fields()),
+            Statement::ExplainTransaction(_) => analysis(Kind::Constant).with_fields(views::transactions::fields()),
             Statement::DiscardAll => analysis(Kind::Alone),
             Statement::Command(_) => analysis(Kind::Single),
-            Statement::Subscribe(asked) => {
-                let table = subscribe::table(&*self.shared, &asked.table)?;
-                let fields = subscribe::fields(&table, asked);
-                Analysis { subject: Subject::Table(table), ..analysis(Kind::Subscribe) }.answering(fields)
+            Statement::Subscribe(options) => {
+                let table = subscribe::table(&*self.shared, &options.table)?;
+                let fields = subscribe::fields(&table, options);
+                Analysis { subject: Subject::Table(table), ..analysis(Kind::Subscribe) }.with_fields(fields)
             }
             Statement::Execute { name, .. } => {
                 let inner = self.statement(name)?;
@@ -140,7 +140,7 @@ impl Session {
         })
     }
 
-    /// The columns that a statement would answer now.
+    /// Returns the columns that the statement would return if it ran now.
     pub(super) fn fields(&self, analysis: &Analysis) -> Option<Arc<[Field]>> {
         match &analysis.statement {
             Statement::Fetch(fetch) if !fetch.is_move => self.portals.get(&fetch.cursor)?.analysis.fields.clone(),
@@ -149,7 +149,7 @@ impl Session {
     }
 }
 
-fn of_the_engine(statement: Statement, prepared: Arc<dyn Prepared>) -> Analysis {
+fn analyze_prepared(statement: Statement, prepared: Arc<dyn Prepared>) -> Analysis {
     let description = prepared.description().clone();
     let kind = match description.access {
         Access::Constant => Kind::Constant,
@@ -161,8 +161,8 @@ fn of_the_engine(statement: Statement, prepared: Arc<dyn Prepared>) -> Analysis 
     Analysis { statement, kind, parameters: description.parameters, fields, subject: Subject::Prepared(prepared) }
 }
 
-/// `DECLARE` or `COPY`, which do to their transaction what their query does.
-fn around(statement: Statement, inner: Arc<Analysis>) -> Result<Analysis> {
+/// Analyzes `DECLARE` or `COPY`, which affect the transaction as their inner query does.
+fn analyze_wrapper(statement: Statement, inner: Arc<Analysis>) -> Result<Analysis> {
     if inner.fields.is_none() {
         return Err(SqlError::new("0A000", "DECLARE and COPY need a statement that returns rows"));
     }
@@ -172,10 +172,10 @@ fn around(statement: Statement, inner: Arc<Analysis>) -> Result<Analysis> {
 
 fn oids(names: &[String]) -> Result<Vec<u32>> {
     let missing = |name| SqlError::new("42704", format!("type \"{name}\" does not exist"));
-    names.iter().map(|name| types::named(name).map(|of| of.oid()).ok_or_else(|| missing(name))).collect()
+    names.iter().map(|name| types::named(name).map(|ty| ty.oid()).ok_or_else(|| missing(name))).collect()
 }
 
-/// The arguments of an `EXECUTE`.
-pub(super) fn arguments(written: &[Option<String>]) -> Values {
-    written.iter().map(|argument| argument.clone().map(Bytes::from)).collect()
+/// Converts the arguments of an `EXECUTE` to parameter values.
+pub(super) fn arguments(literals: &[Option<String>]) -> Values {
+    literals.iter().map(|argument| argument.clone().map(Bytes::from)).collect()
 }

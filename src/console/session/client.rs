@@ -1,4 +1,4 @@
-//! What a session tells its client, in whichever protocol.
+//! The replies that a session sends to its client, independent of the protocol.
 
 use crate::console::database::Values;
 use crate::console::engine::Field;
@@ -10,7 +10,7 @@ use bytes::Bytes;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Protocol {
     Postgres,
-    /// One answer for a request: nothing can be streamed.
+    /// One response per request, so nothing can be streamed.
     Http,
     WebSocket,
 }
@@ -23,28 +23,28 @@ pub enum Reply<'a> {
     },
     Fields(&'a [Field], &'a Formats),
     Row(&'a Values),
-    CopyBegins {
+    CopyOut {
         columns: usize,
         is_binary: bool,
     },
-    /// The client is to send rows.
-    CopyWanted {
+    /// Asks the client to send rows.
+    CopyIn {
         columns: usize,
         is_binary: bool,
     },
     CopyData(Vec<u8>),
-    CopyEnds,
-    /// With the statement's tag.
+    CopyDone,
+    /// The statement has completed, with this command tag.
     Complete(&'a str),
-    /// As many rows as were asked for have been sent.
+    /// The requested number of rows has been sent.
     Suspended,
-    /// There was no statement.
+    /// The query string was empty.
     Empty,
-    /// With its severity.
+    /// A notice and its severity.
     Notice(&'static str, &'a SqlError),
     Error(&'a SqlError),
     Setting(&'a str, &'a str),
-    /// `I`, `T` or `E`.
+    /// The transaction status: `I`, `T` or `E`.
     Ready(u8),
 }
 
@@ -52,16 +52,16 @@ pub enum Reply<'a> {
 pub trait Client: Send {
     fn protocol(&self) -> Protocol;
 
-    /// Only gathers it.
+    /// Buffers a reply without sending it.
     fn push(&mut self, reply: Reply<'_>);
 
-    /// Whether it is time to [`Self::flush`].
+    /// Returns whether the buffer is full, so that it is time to [`Self::flush`].
     fn is_full(&self) -> bool;
 
-    /// Fails when the client is gone, or takes no more.
+    /// Sends the buffered replies. Fails if the client has disconnected or accepts no more data.
     async fn flush(&mut self) -> Result;
 
-    /// What it sends next after [`Reply::CopyWanted`]; `None` at the end.
+    /// Receives the client's next data after [`Reply::CopyIn`], or `None` at the end.
     async fn copy_data(&mut self) -> Result<Option<Bytes>> {
         Ok(None)
     }

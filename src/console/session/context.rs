@@ -1,4 +1,4 @@
-//! What a session shares with its statements: who it is, its settings, its transaction.
+//! The state that a session shares with its statements: the user, the settings and the transaction.
 
 use crate::access::{Peer, Role};
 use crate::console::Console;
@@ -10,7 +10,7 @@ use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Who has come in.
+/// An authenticated client.
 #[derive(Clone, Debug)]
 pub struct Login {
     pub peer: Peer,
@@ -24,45 +24,45 @@ pub(super) struct Shared {
     pub pid: i32,
     settings: Mutex<Settings>,
     transaction: Mutex<Option<Arc<dyn Transaction>>>,
-    began_micros: AtomicU64,
+    started_at_micros: AtomicU64,
 }
 
 impl Shared {
     pub fn new(console: Arc<Console>, login: Login, pid: i32) -> Self {
         let settings = Settings::new(&login.user, login.peer.role == Some(Role::Admin));
-        Self { console, login, pid, settings: settings.into(), transaction: None.into(), began_micros: 0.into() }
+        Self { console, login, pid, settings: settings.into(), transaction: None.into(), started_at_micros: 0.into() }
     }
 
     pub fn lock_settings(&self) -> MutexGuard<'_, Settings> {
         self.settings.lock()
     }
 
-    pub fn open(&self) {
-        self.began_micros.store(crate::console::now_micros(), Ordering::Relaxed);
+    pub fn record_start_time(&self) {
+        self.started_at_micros.store(crate::console::now_micros(), Ordering::Relaxed);
     }
 
     pub fn has_transaction(&self) -> bool {
         self.transaction.lock().is_some()
     }
 
-    pub fn begun(&self) -> Option<Arc<dyn Transaction>> {
+    pub fn current_transaction(&self) -> Option<Arc<dyn Transaction>> {
         self.transaction.lock().clone()
     }
 
-    pub fn go_on_with(&self, transaction: Arc<dyn Transaction>) {
+    pub fn replace_transaction(&self, transaction: Arc<dyn Transaction>) {
         *self.transaction.lock() = Some(transaction);
     }
 
-    /// Dropping it rolls it back.
+    /// Removes the transaction from the session. Dropping it rolls it back.
     pub fn take_transaction(&self) -> Option<Arc<dyn Transaction>> {
         self.transaction.lock().take()
     }
 
-    /// Sets a setting, unless the transaction has relied on it.
+    /// Changes a setting, unless the transaction already depends on its value.
     pub fn assign(&self, name: &str, value: Option<&str>, is_local: bool, has_queried: bool) -> Result {
         let has_read = self.has_transaction();
         let mut settings = self.settings.lock();
-        let (name, value) = settings.checked(name, value)?;
+        let (name, value) = settings.validate(name, value)?;
         let too_late = match (&*name, &*value) {
             _ if settings.get(&name) == value => None,
             ("read_point", _) if has_read => {
@@ -84,7 +84,7 @@ impl Shared {
         Ok(())
     }
 
-    /// The transaction's moment stays, and so does the setting that it came from.
+    /// Rolls the settings back to a savepoint. The transaction keeps its snapshot, so it also keeps the `read_point` that the snapshot came from.
     pub fn roll_back_settings(&self, changes: &Changes) {
         let has_read = self.has_transaction();
         let mut settings = self.settings.lock();
@@ -95,13 +95,13 @@ impl Shared {
         }
     }
 
-    pub fn needs(&self, needed: Role, what: &str) -> Result {
+    pub fn require_role(&self, needed: Role, action: &str) -> Result {
         let role = self.login.peer.role;
         if role >= Some(needed) {
             return Ok(());
         }
-        let (user, has) = (&self.login.user, role.map_or("no role", Role::word));
-        let message = format!("permission denied: {user} has {has} here, and {what} needs {}", needed.word());
+        let (user, role_name) = (&self.login.user, role.map_or("no role", Role::as_str));
+        let message = format!("permission denied: {user} has {role_name} here, and {action} needs {}", needed.as_str());
         Err(SqlError::new("42501", message).with_hint("Grant it in [[console.access]]."))
     }
 }
@@ -131,8 +131,8 @@ impl Context for Shared {
         self.assign(name, Some(value), is_local, true)
     }
 
-    fn began_micros(&self) -> u64 {
-        self.began_micros.load(Ordering::Relaxed)
+    fn started_at_micros(&self) -> u64 {
+        self.started_at_micros.load(Ordering::Relaxed)
     }
 
     fn views(&self) -> Vec<Arc<dyn View>> {
@@ -143,17 +143,17 @@ impl Context for Shared {
         self.console.daemon.database()
     }
 
-    fn may_read(&self) -> Result {
-        self.needs(Role::Operator, "reading rows")
+    fn check_read_privilege(&self) -> Result {
+        self.require_role(Role::Operator, "reading rows")
     }
 
     fn transaction(&self) -> Result<Arc<dyn Transaction>> {
-        self.may_read()?;
+        self.check_read_privilege()?;
         let mut transaction = self.transaction.lock();
-        if let Some(begun) = &*transaction {
-            return Ok(Arc::clone(begun));
+        if let Some(current) = &*transaction {
+            return Ok(Arc::clone(current));
         }
-        let at = self.settings.lock().get("read_point").parse().map_err(|what: String| SqlError::new("22023", what))?;
+        let at = self.settings.lock().get("read_point").parse().map_err(|message: String| SqlError::new("22023", message))?;
         Ok(Arc::clone(transaction.insert(self.database()?.begin(at)?)))
     }
 }

@@ -1,30 +1,30 @@
-//! `COPY` to the client, and from it.
+//! `COPY TO STDOUT` and `COPY FROM STDIN`.
 
 use super::analysis::Analysis;
-use super::extended::in_text;
-use super::rows::{Sink, Wanted};
+use super::extended::to_text_format;
+use super::rows::{Sink, SendLimit};
 use super::{Client, Protocol, Reply, Session};
 use crate::console::database::Values;
 use crate::console::engine::Prepared;
 use crate::console::error::{Result, SqlError};
 use crate::console::statement::{CopyFormat, CopyFrom, Query};
 use crate::console::values::Formats;
-use crate::console::values::copy::Copier;
+use crate::console::values::copy::CopyWriter;
 use crate::console::values::copy_in::CopyReader;
 use crate::limits::CONSOLE_COPY_BATCH;
 use crate::postgres::quote;
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// Rows on their way into a table. They are written by `INSERT`s, so defaults, types and errors are the same.
+/// Rows that are waiting to be written to a table. They are written with `INSERT` statements, so defaults, types and errors behave the same.
 struct Batch {
-    /// The statement up to its rows.
+    /// The text of the `INSERT` up to its rows.
     head: String,
     width: usize,
     formats: Formats,
     values: Values,
     bytes: usize,
-    /// The last statement: most batches have as many rows.
+    /// The last prepared `INSERT`, cached because most batches have the same number of rows.
     insert: Option<Arc<dyn Prepared>>,
     written: usize,
 }
@@ -39,38 +39,38 @@ impl Session {
     ) -> Result<String> {
         check_protocol(client)?;
         let (fields, is_binary) = (inner.fields.as_deref().unwrap_or_default(), *format == CopyFormat::Binary);
-        let presenter = self.presenter(fields, &Formats(vec![is_binary]))?;
+        let encoder = self.row_encoder(fields, &Formats(vec![is_binary]))?;
         let mut rows = self.open_rows(inner, parameters, client).await?;
-        client.push(Reply::CopyBegins { columns: fields.len(), is_binary });
-        let mut copier = Copier::new(format);
-        copier.head(fields).into_iter().for_each(|head| client.push(Reply::CopyData(head)));
-        let sent = rows.send(Wanted::ALL, Sink::Copy(&presenter, &mut copier), &self.watch, client).await?;
-        copier.foot().into_iter().for_each(|foot| client.push(Reply::CopyData(foot)));
-        client.push(Reply::CopyEnds);
+        client.push(Reply::CopyOut { columns: fields.len(), is_binary });
+        let mut writer = CopyWriter::new(format);
+        writer.header(fields).into_iter().for_each(|header| client.push(Reply::CopyData(header)));
+        let sent = rows.send(SendLimit::ALL, Sink::Copy(&encoder, &mut writer), &self.interrupts, client).await?;
+        writer.trailer().into_iter().for_each(|trailer| client.push(Reply::CopyData(trailer)));
+        client.push(Reply::CopyDone);
         Ok(format!("COPY {sent}"))
     }
 
-    /// `inner` selects the columns that are filled.
+    /// Runs `COPY FROM`. `inner` is a query that selects the target columns.
     pub(super) async fn copy_from(
         &mut self,
-        asked: &CopyFrom,
+        copy: &CopyFrom,
         inner: &Analysis,
         client: &mut dyn Client,
     ) -> Result<String> {
         check_protocol(client)?;
         let columns: Vec<_> = inner.fields.iter().flat_map(|fields| fields.iter()).map(|it| quote(&it.name)).collect();
-        let (width, is_binary) = (columns.len().max(1), asked.format == CopyFormat::Binary);
-        let head = format!("INSERT INTO {} ({}) OVERRIDING SYSTEM VALUE", asked.table, columns.join(", "));
-        // A table that takes no rows says so before any are sent.
-        let nothing =
-            self.prepare(&Query { text: format!("{head} {} LIMIT 0", asked.columns.text), before: None }, &[]).await?;
-        self.watch.over(nothing.execute(&[], &self.context())).await?;
+        let (width, is_binary) = (columns.len().max(1), copy.format == CopyFormat::Binary);
+        let head = format!("INSERT INTO {} ({}) OVERRIDING SYSTEM VALUE", copy.table, columns.join(", "));
+        // Insert zero rows first, so that a table that rejects writes fails before the client sends data.
+        let empty_insert =
+            self.prepare(&Query { text: format!("{head} {} LIMIT 0", copy.columns.text), offset: None }, &[]).await?;
+        self.interrupts.run(empty_insert.execute(&[], &self.context())).await?;
         let formats = Formats(vec![is_binary]);
         let mut batch = Batch { head, width, formats, values: Values::new(), bytes: 0, insert: None, written: 0 };
-        let (mut reader, mut has_ended) = (CopyReader::new(&asked.format, width), false);
-        client.push(Reply::CopyWanted { columns: width, is_binary });
+        let (mut reader, mut has_ended) = (CopyReader::new(&copy.format, width), false);
+        client.push(Reply::CopyIn { columns: width, is_binary });
         while !has_ended {
-            let data = self.watch.over(client.copy_data()).await?;
+            let data = self.interrupts.run(client.copy_data()).await?;
             has_ended = data.is_none();
             reader.feed(data.as_deref());
             while let Some(row) = reader.row()? {
@@ -91,7 +91,7 @@ impl Session {
         let values = std::mem::take(&mut batch.values);
         batch.bytes = 0;
         match self.insert(batch, &values).await {
-            // Nothing of them was written: row by row the one is found that is wrong.
+            // None of the batch was written. Retry row by row to find the invalid one.
             Err(error) if ["22", "23"].iter().any(|class| error.code.starts_with(class)) => {
                 for row in values.chunks(batch.width) {
                     let detail = Some(format!("COPY, row {}.", batch.written + 1));
@@ -99,7 +99,7 @@ impl Session {
                 }
                 Err(error)
             }
-            written => written,
+            result => result,
         }
     }
 
@@ -109,12 +109,12 @@ impl Session {
             None => {
                 let parameters: Vec<_> = (1..=values.len()).map(|number| format!("${number}")).collect();
                 let rows: Vec<_> = parameters.chunks(batch.width).map(|row| format!("({})", row.join(", "))).collect();
-                self.prepare(&Query { text: format!("{} VALUES {}", batch.head, rows.join(", ")), before: None }, &[])
+                self.prepare(&Query { text: format!("{} VALUES {}", batch.head, rows.join(", ")), offset: None }, &[])
                     .await?
             }
         };
-        let texts = in_text((values.to_vec(), batch.formats.clone()), &insert.description().parameters)?;
-        self.watch.over(insert.execute(&texts, &self.context())).await?;
+        let texts = to_text_format((values.to_vec(), batch.formats.clone()), &insert.description().parameters)?;
+        self.interrupts.run(insert.execute(&texts, &self.context())).await?;
         (batch.insert, batch.written) = (Some(insert), batch.written + values.len() / batch.width);
         Ok(())
     }

@@ -3,7 +3,7 @@
 use super::analysis::Analysis;
 use super::machine::Status;
 use super::portal::{Portal, Progress};
-use super::rows::{Patience, Sink, Wanted};
+use super::rows::{Wait, Sink, SendLimit};
 use super::{Client, Demand, Reply, Session};
 use crate::console::database::Values;
 use crate::console::error::{Result, SqlError};
@@ -30,44 +30,44 @@ impl Session {
             parameters: Values::new(),
             formats: Formats::default(),
             progress,
-            number: 0,
+            sequence: 0,
         };
-        self.keep_portal(name, cursor).map(|()| "DECLARE CURSOR".into())
+        self.store_portal(name, cursor).map(|()| "DECLARE CURSOR".into())
     }
 
-    /// As [`Self::run`], of a `FETCH` that has so many rows `left`.
+    /// Like [`Self::run`], for a `FETCH` that may return `remaining` more rows.
     pub(super) async fn fetch(
         &mut self,
         fetch: &Fetch,
-        left: &mut u64,
+        remaining: &mut u64,
         formats: &Formats,
         demand: Demand,
         client: &mut dyn Client,
     ) -> Result<Option<String>> {
         let mut cursor = self.take_portal(&fetch.cursor, "cursor")?;
         if let (Progress::Bound, Some(_)) = (&cursor.progress, &cursor.analysis.fields) {
-            self.permit(&cursor.analysis)?;
-            self.apply(self.event_of(cursor.analysis.kind), client)?;
+            self.authorize(&cursor.analysis)?;
+            self.apply(self.statement_event(cursor.analysis.kind), client)?;
             cursor.progress = Progress::Open(self.open_rows(&cursor.analysis, &cursor.parameters, client).await?);
         }
         let (Progress::Open(rows), Some(fields)) = (&mut cursor.progress, &cursor.analysis.fields) else {
             return Err(SqlError::new("55000", format!("portal \"{}\" has no rows to fetch", fetch.cursor)));
         };
-        if fetch.count == 0 && rows.is_on_a_row && !fetch.is_move {
+        if fetch.count == 0 && rows.is_on_row && !fetch.is_move {
             return Err(
                 SqlError::new("55000", "cursor can only scan forward").with_hint("FETCH 0 asks for a row again.")
             );
         }
-        let presenter = self.presenter(fields, formats)?;
+        let encoder = self.row_encoder(fields, formats)?;
         if demand.with_fields && !fetch.is_move {
             client.push(Reply::Fields(fields, formats));
         }
-        let (sink, tag) = if fetch.is_move { (Sink::Nowhere, "MOVE") } else { (Sink::Rows(&presenter), "FETCH") };
-        let patience = fetch.timeout.map_or(Patience::ForAny, |timeout| Patience::Until(Instant::now() + timeout));
-        let most = if fetch.is_move { u64::MAX } else { demand.rows };
-        let sent = rows.send(Wanted { count: most.min(*left), patience }, sink, &self.watch, client).await?;
+        let (sink, tag) = if fetch.is_move { (Sink::Discard, "MOVE") } else { (Sink::Rows(&encoder), "FETCH") };
+        let wait = fetch.timeout.map_or(Wait::UntilFirstRow, |timeout| Wait::Until(Instant::now() + timeout));
+        let max_rows = if fetch.is_move { u64::MAX } else { demand.rows };
+        let sent = rows.send(SendLimit { count: max_rows.min(*remaining), wait }, sink, &self.interrupts, client).await?;
         self.portals.insert(fetch.cursor.clone(), cursor);
-        *left = if sent == most { *left - sent } else { 0 };
-        Ok((sent < most).then(|| format!("{tag} {sent}")))
+        *remaining = if sent == max_rows { *remaining - sent } else { 0 };
+        Ok((sent < max_rows).then(|| format!("{tag} {sent}")))
     }
 }

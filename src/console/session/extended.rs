@@ -1,4 +1,4 @@
-//! Statements with parameters, in the steps of PostgreSQL's extended protocol. After an error the caller owes [`Session::fail`].
+//! Parameterized statements, following the steps of PostgreSQL's extended query protocol. After an error the caller must call [`Session::fail`].
 
 use super::machine::Status;
 use super::portal::{Portal, Progress};
@@ -8,7 +8,7 @@ use crate::console::engine::Field;
 use crate::console::error::{Result, SqlError};
 use crate::console::statement::{self, Statement};
 use crate::console::values::{Formats, binary, utf8};
-use crate::limits::CONSOLE_KEPT_BYTES_MAX;
+use crate::limits::CONSOLE_RETAINED_BYTES_MAX;
 use std::sync::Arc;
 
 type Fields = Option<Arc<[Field]>>;
@@ -21,11 +21,11 @@ impl Session {
             return Err(SqlError::new("42601", "cannot insert multiple commands into a prepared statement"));
         }
         self.start(true, client)?;
-        let analysis = self.analyse(statements.pop().unwrap_or(Statement::Empty), declared, client).await?;
-        self.keep_statement(name, analysis)
+        let analysis = self.analyze(statements.pop().unwrap_or(Statement::Empty), declared, client).await?;
+        self.store_statement(name, analysis)
     }
 
-    /// `parameters` come with their formats; `results` are those that the client wants.
+    /// Creates a portal. `parameters` has the values and their formats; `results` has the result formats that the client requests.
     pub fn bind(
         &mut self,
         (portal, statement): (&str, &str),
@@ -35,17 +35,17 @@ impl Session {
     ) -> Result {
         let analysis = self.statement(statement)?;
         self.start(true, client)?;
-        self.may_prepare(&analysis.statement, client)?;
-        let parameters = in_text(parameters, &analysis.parameters)?;
-        if let Some(fields) = self.fields(&analysis).filter(|fields| !results.fits(fields.len())) {
+        self.check_can_prepare(&analysis.statement, client)?;
+        let parameters = to_text_format(parameters, &analysis.parameters)?;
+        if let Some(fields) = self.fields(&analysis).filter(|fields| !results.is_valid_for(fields.len())) {
             let message =
                 format!("bind message has {} result formats but query has {} columns", results.0.len(), fields.len());
             return Err(SqlError::new("08P01", message));
         }
-        self.keep_portal(portal, Portal::new(analysis, parameters, results)?)
+        self.store_portal(portal, Portal::new(analysis, parameters, results)?)
     }
 
-    /// The types of its parameters, and its columns.
+    /// Returns a prepared statement's parameter types and result columns.
     pub fn describe_statement(&self, name: &str) -> Result<(Vec<u32>, Fields)> {
         self.statement(name).map(|analysis| (analysis.parameters.clone(), self.fields(&analysis)))
     }
@@ -76,8 +76,8 @@ impl Session {
         Ok(())
     }
 
-    /// All steps at once, with parameters in text.
-    pub async fn run_with(&mut self, text: &str, parameters: Values, client: &mut dyn Client) -> Result {
+    /// Parses, binds and executes a statement in one call, with parameters in text format.
+    pub async fn run_with_parameters(&mut self, text: &str, parameters: Values, client: &mut dyn Client) -> Result {
         self.parse("", text, &[], client).await?;
         self.bind(("", ""), (parameters, Formats::default()), Formats::default(), client)?;
         self.execute("", Demand::ALL, client).await
@@ -92,8 +92,8 @@ impl Session {
     }
 }
 
-pub(super) fn in_text((mut values, formats): (Values, Formats), types: &[u32]) -> Result<Values> {
-    if values.len() != types.len() || !formats.fits(values.len()) {
+pub(super) fn to_text_format((mut values, formats): (Values, Formats), types: &[u32]) -> Result<Values> {
+    if values.len() != types.len() || !formats.is_valid_for(values.len()) {
         let (given, needed) = (values.len(), types.len());
         let message = format!(
             "{given} parameters in {} formats are supplied, but the statement requires {needed}",
@@ -104,17 +104,17 @@ pub(super) fn in_text((mut values, formats): (Values, Formats), types: &[u32]) -
     let mut bytes = 0;
     for (index, (value, oid)) in values.iter_mut().zip(types).enumerate() {
         let Some(value) = value else { continue };
-        let placed = |error: SqlError| SqlError { message: format!("{error} in parameter ${}", index + 1), ..error };
+        let name_parameter = |error: SqlError| SqlError { message: format!("{error} in parameter ${}", index + 1), ..error };
         if formats.is_binary(index) {
-            *value = binary::with_form(*oid).and_then(|of| binary::to_text(&of, value)).map_err(placed)?.into();
+            *value = binary::supported_type(*oid).and_then(|ty| binary::to_text(&ty, value)).map_err(name_parameter)?.into();
         } else {
-            utf8(value).map_err(placed)?;
+            utf8(value).map_err(name_parameter)?;
         }
         bytes += value.len();
-        if bytes > CONSOLE_KEPT_BYTES_MAX {
+        if bytes > CONSOLE_RETAINED_BYTES_MAX {
             return Err(SqlError::new(
                 "54000",
-                format!("the parameters are more than {} MiB of text", CONSOLE_KEPT_BYTES_MAX >> 20),
+                format!("the parameters are more than {} MiB of text", CONSOLE_RETAINED_BYTES_MAX >> 20),
             ));
         }
     }

@@ -1,7 +1,7 @@
-//! What ends a statement early: a cancel, its time limit, the daemon's end.
+//! Interruption of a statement by a cancel request, its timeout, or daemon shutdown.
 
 use crate::console::error::{Result, SqlError};
-use crate::limits::CONSOLE_ORPHAN;
+use crate::limits::CONSOLE_ORPHAN_TIMEOUT;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,51 +9,51 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-/// A client's wish that its statement end.
+/// A client's request to cancel its running statement.
 #[derive(Default)]
 pub struct Cancel {
-    is_asked: AtomicBool,
-    asked: Notify,
+    is_requested: AtomicBool,
+    requested: Notify,
 }
 
 impl Cancel {
-    pub fn ask(&self) {
-        self.is_asked.store(true, Ordering::SeqCst);
-        self.asked.notify_one();
+    pub fn request(&self) {
+        self.is_requested.store(true, Ordering::SeqCst);
+        self.requested.notify_one();
     }
 
-    /// One that came while nothing ran was meant for an earlier statement.
-    pub fn forget(&self) {
-        self.is_asked.store(false, Ordering::SeqCst);
+    /// Discards a pending request: one that arrived while nothing was running was meant for an earlier statement.
+    pub fn reset(&self) {
+        self.is_requested.store(false, Ordering::SeqCst);
     }
 
-    /// For a client that is gone. What it sent before it left may end by itself, and a commit is never cut off.
+    /// Periodically cancels the statements of a client that has disconnected. What it sent before gets time to finish, and a commit is never interrupted.
     pub async fn abandon(&self) -> Infallible {
         loop {
-            sleep(CONSOLE_ORPHAN).await;
-            self.ask();
+            sleep(CONSOLE_ORPHAN_TIMEOUT).await;
+            self.request();
         }
     }
 
     async fn wait(&self) {
-        while !self.is_asked.swap(false, Ordering::SeqCst) {
-            self.asked.notified().await;
+        while !self.is_requested.swap(false, Ordering::SeqCst) {
+            self.requested.notified().await;
         }
     }
 }
 
-/// Watches over one statement.
+/// The events that can interrupt a statement.
 #[derive(Clone)]
-pub(super) struct Watch {
+pub(super) struct Interrupts {
     pub cancel: Arc<Cancel>,
     pub stopping: CancellationToken,
     pub deadline: Option<Instant>,
 }
 
-impl Watch {
-    /// Drops the work where the statement is to end.
-    pub async fn over<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
-        // A timer fires only when its runtime gets to it, which rows that never wait could put off.
+impl Interrupts {
+    /// Runs `work`, and drops it if the statement is interrupted.
+    pub async fn run<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        // A timer fires only when the runtime polls it, which rows that are always ready could delay.
         let timed_out = || SqlError::new("57014", "canceling statement due to statement timeout");
         if self.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
             return Err(timed_out());
@@ -61,8 +61,8 @@ impl Watch {
         tokio::select! {
             biased;
             () = self.cancel.wait() => Err(SqlError::new("57014", "canceling statement due to user request")),
-            () = self.stopping.cancelled() => Err(stopping()),
-            done = work => done,
+            () = self.stopping.cancelled() => Err(shutdown_error()),
+            result = work => result,
             () = until(self.deadline) => Err(timed_out()),
         }
     }
@@ -75,6 +75,6 @@ pub(super) async fn until(deadline: Option<Instant>) {
     }
 }
 
-pub(super) fn stopping() -> SqlError {
+pub(super) fn shutdown_error() -> SqlError {
     SqlError::new("57P01", "terminating connection because untorn is stopping")
 }

@@ -1,4 +1,4 @@
-//! One client's session: it feeds the pure [`machine`], and does what that says.
+//! One client's session: it feeds events to the pure state [`machine`], and carries out the effects that it returns.
 
 mod analysis;
 mod client;
@@ -22,13 +22,13 @@ pub use run::Demand;
 
 use super::Console;
 use super::error::{Result, SqlError};
-use super::registry::Ticket;
+use super::registry::Registration;
 use super::statement::{self, Assignment, Statement};
 use super::values::Formats;
 use crate::metrics::{CONSOLE_ERRORS, CONSOLE_STATEMENTS};
 use analysis::Analysis;
 use context::Shared;
-use interrupt::Watch;
+use interrupt::Interrupts;
 use machine::{Effect, Event, State, Status};
 use portal::Portal;
 use savepoints::Savepoint;
@@ -36,97 +36,97 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// Dropping it rolls its transaction back.
+/// One client's session. Dropping it rolls back its transaction.
 pub struct Session {
     shared: Arc<Shared>,
-    ticket: Ticket,
+    registration: Registration,
     state: State,
-    /// The statement of [`machine::Operation::SingleStatement`].
-    recorded: Option<Portal>,
+    /// The statement that is deferred until `COMMIT`; see [`machine::Operation::SingleStatement`].
+    deferred: Option<Portal>,
     statements: BTreeMap<String, Arc<Analysis>>,
-    /// Cursors among them.
+    /// The open portals, including cursors.
     portals: BTreeMap<String, Portal>,
-    /// How many it has had.
-    portals_kept: u64,
+    /// The number of portals that the session has stored so far.
+    portals_created: u64,
     savepoints: VecDeque<Savepoint>,
-    /// Of a transaction that has failed, for `AND CHAIN`: its settings are rolled back at once.
+    /// The modes of a failed transaction, saved for `AND CHAIN` because its settings are rolled back immediately.
     failed_modes: Vec<Assignment>,
-    watch: Watch,
-    /// Its client was told that this process leads.
-    has_led: bool,
+    interrupts: Interrupts,
+    /// Whether the client has been told that this process is the leader.
+    was_leader: bool,
 }
 
 impl Session {
-    /// `settings` are what the client asks for. Also answers a warning for each that there is not.
+    /// Opens a session with the `settings` that the client requested. Also returns a warning for each unknown setting.
     ///
     /// # Errors
-    /// There are too many sessions, or a setting's value is not honoured.
+    /// Fails if there are too many sessions, or a setting has an unsupported value.
     pub fn open(console: &Arc<Console>, login: Login, settings: &[(String, String)]) -> Result<(Self, Vec<SqlError>)> {
-        let ticket = console.sessions.enter()?;
-        let shared = Arc::new(Shared::new(Arc::clone(console), login, ticket.pid));
+        let registration = console.sessions.register()?;
+        let shared = Arc::new(Shared::new(Arc::clone(console), login, registration.pid));
         let mut unknown = Vec::new();
         for (name, value) in settings {
-            match shared.lock_settings().begin_with(name, value) {
-                // Drivers send what some PostgreSQL knows, and cannot be told not to.
+            match shared.lock_settings().set_initial(name, value) {
+                // Drivers send settings that some PostgreSQL version knows, and cannot be configured not to.
                 Err(error) if error.code == "42704" => unknown.push(error),
-                begun => begun?,
+                result => result?,
             }
         }
-        let watch =
-            Watch { cancel: Arc::clone(&ticket.cancel), stopping: console.stopping.child_token(), deadline: None };
+        let interrupts =
+            Interrupts { cancel: Arc::clone(&registration.cancel), stopping: console.stopping.child_token(), deadline: None };
         let (statements, portals) = (BTreeMap::new(), BTreeMap::new());
         Ok((
             Self {
                 shared,
-                ticket,
+                registration,
                 state: State::default(),
-                recorded: None,
+                deferred: None,
                 statements,
                 portals,
-                portals_kept: 0,
+                portals_created: 0,
                 savepoints: VecDeque::new(),
                 failed_modes: Vec::new(),
-                watch,
-                has_led: false,
+                interrupts,
+                was_leader: false,
             },
             unknown,
         ))
     }
 
-    /// What a client names it by to cancel its statement.
+    /// Returns the process ID and secret key with which a client can cancel this session's statement.
     #[must_use]
-    pub const fn key(&self) -> (i32, i32) {
-        (self.ticket.pid, self.ticket.secret)
+    pub const fn cancel_key(&self) -> (i32, i32) {
+        (self.registration.pid, self.registration.secret)
     }
 
     #[must_use]
-    pub fn canceller(&self) -> Arc<Cancel> {
-        Arc::clone(&self.ticket.cancel)
+    pub fn cancel_handle(&self) -> Arc<Cancel> {
+        Arc::clone(&self.registration.cancel)
     }
 
-    /// Ends when a client that is silent from now on has to be sent away, and says why.
+    /// Returns a future that completes, with the reason, when a client that stays idle from now on must be disconnected.
     pub fn expiry(&self) -> impl Future<Output = SqlError> + Send + use<> {
-        // Some drivers prepare a statement without a Sync, and then wait for the application.
-        let (setting, code, why) =
-            if self.state.readiness() == b'I' && !self.state.has_queried && !self.shared.has_transaction() {
+        // Some drivers prepare a statement without sending Sync, and then wait for the application.
+        let (setting, code, kind) =
+            if self.state.status_indicator() == b'I' && !self.state.has_queried && !self.shared.has_transaction() {
                 ("idle_session_timeout", "57P05", "idle-session")
             } else {
                 ("idle_in_transaction_session_timeout", "25P03", "idle-in-transaction")
             };
-        let (deadline, stopping) = (self.deadline(setting), self.watch.stopping.clone());
+        let (deadline, stopping) = (self.deadline(setting), self.interrupts.stopping.clone());
         async move {
             tokio::select! {
-                () = interrupt::until(deadline) => SqlError::new(code, format!("terminating connection due to {why} timeout"))
+                () = interrupt::until(deadline) => SqlError::new(code, format!("terminating connection due to {kind} timeout"))
                     .with_hint(format!("The setting {setting} says how long is waited.")),
-                () = stopping.cancelled() => interrupt::stopping(),
+                () = stopping.cancelled() => interrupt::shutdown_error(),
             }
         }
     }
 
     /// # Errors
-    /// Another process has taken over. A pool would keep a connection that only refuses, so the caller ends it.
-    pub fn check_still_leads(&self) -> Result {
-        match self.has_led.then(|| self.shared.console.daemon.must_lead()) {
+    /// Fails if another process has taken over. The caller then closes the connection, because a pool would keep it although it rejects everything.
+    pub fn check_still_leader(&self) -> Result {
+        match self.was_leader.then(|| self.shared.console.daemon.require_leader()) {
             Some(Err(elsewhere)) => Err(SqlError::new("57P01", format!("terminating connection: {elsewhere}"))),
             _ => Ok(()),
         }
@@ -153,10 +153,10 @@ impl Session {
         }
         for (index, statement) in statements.into_iter().enumerate() {
             self.start(count == 1, client)?;
-            let analysis = self.analyse(statement, &[], client).await?;
+            let analysis = self.analyze(statement, &[], client).await?;
             let mut portal = Portal::without_parameters(analysis, Formats::default())?;
             let tag = self.run(&mut portal, Demand::ALL, client).await?;
-            // A commit that fails takes the place of the last tag.
+            // If the commit fails, its error replaces the last command tag.
             if index + 1 == count {
                 self.end(client).await?;
             }
@@ -171,49 +171,49 @@ impl Session {
     async fn check_syntax(&mut self, statements: &[Statement]) -> Result {
         for statement in statements {
             let Some(query) = statement.query() else { continue };
-            self.shared.console.engine.check_syntax(&query.text).map_err(|error| query.place(error))?;
+            self.shared.console.engine.check_syntax(&query.text).map_err(|error| query.adjust_position(error))?;
             tokio::task::consume_budget().await;
         }
         Ok(())
     }
 
-    /// Tells an error, and draws its consequence for the transaction.
+    /// Reports an error to the client, and fails or rolls back the transaction.
     pub fn fail(&mut self, error: &SqlError, client: &mut dyn Client) {
         ::metrics::counter!(CONSOLE_ERRORS).increment(1);
         client.push(Reply::Error(error));
-        // The machine refuses no error.
+        // The state machine never rejects an error event.
         let _ = self.apply(Event::Error, client);
     }
 
-    /// Commits an implicit transaction, or tells why not.
+    /// Commits an implicit transaction, and reports the error if that fails.
     pub async fn sync(&mut self, client: &mut dyn Client) {
         if let Err(error) = self.end(client).await {
             self.fail(&error, client);
         }
     }
 
-    /// Tells what has changed of the settings, and how the transaction stands.
+    /// Reports changed settings and the transaction status to the client.
     pub fn ready(&mut self, client: &mut dyn Client) {
         self.report_settings(client);
-        client.push(Reply::Ready(self.state.readiness()));
+        client.push(Reply::Ready(self.state.status_indicator()));
     }
 
     pub fn report_settings(&mut self, client: &mut dyn Client) {
-        let is_standby = self.shared.console.daemon.must_lead().is_err();
-        self.has_led |= !is_standby;
+        let is_standby = self.shared.console.daemon.require_leader().is_err();
+        self.was_leader |= !is_standby;
         let mut settings = self.shared.lock_settings();
         settings.set_standby(is_standby);
-        for (name, value) in settings.news() {
+        for (name, value) in settings.take_unreported() {
             client.push(Reply::Setting(&name, &value));
         }
     }
 
     fn deadline(&self, setting: &str) -> Option<Instant> {
-        self.shared.lock_settings().span(setting).map(|span| Instant::now() + span)
+        self.shared.lock_settings().timeout(setting).map(|timeout| Instant::now() + timeout)
     }
 
     fn start(&mut self, is_alone: bool, client: &mut dyn Client) -> Result {
-        self.watch.deadline = self.deadline("statement_timeout");
+        self.interrupts.deadline = self.deadline("statement_timeout");
         self.apply(Event::Start { is_alone }, client).map(drop)
     }
 
@@ -224,7 +224,7 @@ impl Session {
         }
     }
 
-    /// Takes a step, and does of its effect what needs no waiting.
+    /// Advances the state machine, and carries out the part of the effect that does not need to wait.
     fn apply(&mut self, event: Event, client: &mut dyn Client) -> Result<Effect> {
         let step = machine::step(self.state, event);
         if (self.state.status, step.state.status) == (Status::InTransaction, Status::Failed) {
@@ -236,22 +236,22 @@ impl Session {
         }
         match step.effect {
             Effect::Refuse(refusal) => return Err(refusal.into()),
-            Effect::Open => self.shared.open(),
+            Effect::Open => self.shared.record_start_time(),
             Effect::Fail if !self.savepoints.is_empty() => {}
             Effect::RollBack | Effect::Fail => {
                 self.savepoints.clear();
-                self.recorded = None;
+                self.deferred = None;
                 self.portals.clear();
                 drop(self.shared.take_transaction());
                 self.shared.lock_settings().roll_back();
             }
             Effect::Run | Effect::RunAndEnd => ::metrics::counter!(CONSOLE_STATEMENTS).increment(1),
-            Effect::Nothing | Effect::Record | Effect::RunRecorded | Effect::Commit => {}
+            Effect::Nothing | Effect::Defer | Effect::RunDeferred | Effect::Commit => {}
         }
         Ok(step.effect)
     }
 
-    /// Nothing interrupts it (rule "known outcome").
+    /// Commits the transaction. This cannot be interrupted (rule "known outcome").
     async fn commit(&mut self) -> Result {
         self.savepoints.clear();
         self.portals.clear();
@@ -269,7 +269,7 @@ impl Session {
     }
 
     fn notify(&self, severity: &'static str, notice: &SqlError, client: &mut dyn Client) {
-        if self.shared.lock_settings().hears(severity) {
+        if self.shared.lock_settings().wants_level(severity) {
             client.push(Reply::Notice(severity, notice));
         }
     }
@@ -277,7 +277,7 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        // A statement that is still winding down may hold the context.
+        // A statement that is still shutting down may hold a reference to the context.
         drop(self.shared.take_transaction());
     }
 }

@@ -1,4 +1,4 @@
-//! A statement with its parameters, and the prepared statements and portals that a session keeps by name.
+//! Portals (statements with bound parameters), and a session's named prepared statements and portals.
 
 use super::Session;
 use super::analysis::{self, Analysis, Subject};
@@ -8,35 +8,35 @@ use crate::console::database::Values;
 use crate::console::error::{Result, SqlError};
 use crate::console::statement::Statement;
 use crate::console::values::Formats;
-use crate::limits::{CONSOLE_KEPT_BYTES_MAX, CONSOLE_PORTALS_MAX, CONSOLE_PREPARED_MAX};
+use crate::limits::{CONSOLE_RETAINED_BYTES_MAX, CONSOLE_PORTALS_MAX, CONSOLE_PREPARED_MAX};
 use std::sync::Arc;
 
 pub(super) struct Portal {
     pub analysis: Arc<Analysis>,
-    /// Text forms.
+    /// The parameter values, in text format.
     pub parameters: Values,
     pub formats: Formats,
     pub progress: Progress,
-    /// Rises with each that its session keeps.
-    pub number: u64,
+    /// A sequence number that increases with each portal that the session stores.
+    pub sequence: u64,
 }
 
 pub(super) enum Progress {
     Bound,
-    /// It has run, and these are what is left of its rows.
+    /// The statement has run, and these are its remaining rows.
     Open(Rows),
-    /// It is a `FETCH`, and may take so many more of its cursor's rows.
+    /// The statement is a `FETCH` that may read this many more rows from its cursor.
     Fetching(u64),
-    /// It has run, and has no rows.
+    /// The statement has run, and has no rows.
     Done,
 }
 
 impl Portal {
-    /// That of an `EXECUTE` is one of the statement that it names.
+    /// Creates a portal. For an `EXECUTE`, the portal runs the prepared statement that it names.
     pub fn new(analysis: Arc<Analysis>, parameters: Values, formats: Formats) -> Result<Self> {
         let (Statement::Execute { name, arguments }, Subject::Inner(inner)) = (&analysis.statement, &analysis.subject)
         else {
-            return Ok(Self { analysis, parameters, formats, progress: Progress::Bound, number: 0 });
+            return Ok(Self { analysis, parameters, formats, progress: Progress::Bound, sequence: 0 });
         };
         if arguments.len() != inner.parameters.len() {
             let (given, needed) = (arguments.len(), inner.parameters.len());
@@ -68,19 +68,19 @@ impl Session {
         self.statements.get(name).cloned().ok_or_else(missing)
     }
 
-    pub(super) fn keep_statement(&mut self, name: &str, analysis: Arc<Analysis>) -> Result {
+    pub(super) fn store_statement(&mut self, name: &str, analysis: Arc<Analysis>) -> Result {
         if !name.is_empty() {
             if self.statements.contains_key(name) {
                 return Err(SqlError::new("42P05", format!("prepared statement \"{name}\" already exists")));
             }
-            let kept = self.statements.iter().map(|(name, analysis)| name.len() + analysis.bytes());
-            room(kept, name.len() + analysis.bytes(), CONSOLE_PREPARED_MAX, "prepared statements")?;
+            let sizes = self.statements.iter().map(|(name, analysis)| name.len() + analysis.bytes());
+            check_capacity(sizes, name.len() + analysis.bytes(), CONSOLE_PREPARED_MAX, "prepared statements")?;
         }
         self.statements.insert(name.into(), analysis);
         Ok(())
     }
 
-    /// `noun` is what the client calls it: a portal or a cursor.
+    /// Removes and returns a portal. `noun` is the client's term for it in an error: "portal" or "cursor".
     pub(super) fn take_portal(&mut self, name: &str, noun: &str) -> Result<Portal> {
         self.portals.remove(name).ok_or_else(|| match self.state.status {
             Status::Failed => super::machine::Refusal::Aborted.into(),
@@ -88,25 +88,25 @@ impl Session {
         })
     }
 
-    pub(super) fn keep_portal(&mut self, name: &str, portal: Portal) -> Result {
+    pub(super) fn store_portal(&mut self, name: &str, portal: Portal) -> Result {
         if !name.is_empty() {
             if self.portals.contains_key(name) {
                 return Err(SqlError::new("42P03", format!("cursor \"{name}\" already exists")));
             }
-            let kept = self.portals.iter().map(|(name, portal)| name.len() + portal.bytes());
-            room(kept, name.len() + portal.bytes(), CONSOLE_PORTALS_MAX, "cursors")?;
+            let sizes = self.portals.iter().map(|(name, portal)| name.len() + portal.bytes());
+            check_capacity(sizes, name.len() + portal.bytes(), CONSOLE_PORTALS_MAX, "cursors")?;
         }
-        self.portals_kept += 1;
-        self.portals.insert(name.into(), Portal { number: self.portals_kept, ..portal });
+        self.portals_created += 1;
+        self.portals.insert(name.into(), Portal { sequence: self.portals_created, ..portal });
         Ok(())
     }
 }
 
-/// `kept` are the bytes of each that there is.
-fn room(kept: impl ExactSizeIterator<Item = usize>, bytes: usize, most: usize, what: &str) -> Result {
-    if kept.len() < most && kept.sum::<usize>() + bytes <= CONSOLE_KEPT_BYTES_MAX {
+/// Checks that the session has capacity for another item of `bytes` bytes. `sizes` has the size of each existing item.
+fn check_capacity(sizes: impl ExactSizeIterator<Item = usize>, bytes: usize, max_count: usize, what: &str) -> Result {
+    if sizes.len() < max_count && sizes.sum::<usize>() + bytes <= CONSOLE_RETAINED_BYTES_MAX {
         return Ok(());
     }
-    let message = format!("a session keeps at most {most} {what}, of {} MiB together", CONSOLE_KEPT_BYTES_MAX >> 20);
+    let message = format!("a session keeps at most {max_count} {what}, of {} MiB together", CONSOLE_RETAINED_BYTES_MAX >> 20);
     Err(SqlError::new("54000", message).with_hint("Drop those that are no longer used: DEALLOCATE, CLOSE."))
 }

@@ -1,139 +1,139 @@
-//! A statement's rows on their way to the client.
+//! Sends a statement's rows to the client.
 
-use super::interrupt::{Watch, until};
+use super::interrupt::{Interrupts, until};
 use super::{Client, Reply};
 use crate::console::database::Values;
 use crate::console::error::Result;
-use crate::console::values::Presenter;
-use crate::console::values::copy::Copier;
+use crate::console::values::RowEncoder;
+use crate::console::values::copy::CopyWriter;
 use futures::FutureExt;
 use futures::stream::{self, BoxStream, Fuse, StreamExt, TryStreamExt};
 use tokio::time::Instant;
 
 pub(super) struct Batch {
     pub rows: Vec<Values>,
-    /// A subscription's reader has a consistent state after it.
-    pub is_whole: bool,
+    /// Whether a subscriber has a consistent state after this batch.
+    pub is_consistent: bool,
 }
 
 pub(super) struct Rows {
     batches: Fuse<BoxStream<'static, Result<Batch>>>,
-    held: std::vec::IntoIter<Values>,
-    is_whole: bool,
-    is_endless: bool,
-    /// The last that it was asked for was a row.
-    pub is_on_a_row: bool,
-    /// `None` is `SELECT` with the number of rows.
+    buffered: std::vec::IntoIter<Values>,
+    is_consistent: bool,
+    is_streaming: bool,
+    /// Whether the cursor is positioned on a row, because the last request was satisfied in full.
+    pub is_on_row: bool,
+    /// The command tag. `None` means `SELECT` with the row count.
     pub tag: Option<String>,
 }
 
-/// When to stop sending.
+/// When to stop sending rows.
 #[derive(Clone, Copy)]
-pub(super) struct Wanted {
+pub(super) struct SendLimit {
     pub count: u64,
-    pub patience: Patience,
+    pub wait: Wait,
 }
 
-/// How long more of a subscription's rows are waited for.
+/// How long to wait for more rows of a subscription.
 #[derive(Clone, Copy)]
-pub(super) enum Patience {
-    Endless,
-    /// Until there are some.
-    ForAny,
+pub(super) enum Wait {
+    Forever,
+    /// Until at least one row is available.
+    UntilFirstRow,
     Until(Instant),
 }
 
-impl Wanted {
-    pub const ALL: Self = Self { count: u64::MAX, patience: Patience::Endless };
+impl SendLimit {
+    pub const ALL: Self = Self { count: u64::MAX, wait: Wait::Forever };
 }
 
-/// What becomes of each row.
+/// The destination of the rows.
 pub(super) enum Sink<'a, 'b> {
-    Rows(&'a Presenter),
-    Copy(&'a Presenter, &'a mut Copier<'b>),
-    Nowhere,
+    Rows(&'a RowEncoder),
+    Copy(&'a RowEncoder, &'a mut CopyWriter<'b>),
+    Discard,
 }
 
 impl Rows {
-    fn new(batches: BoxStream<'static, Result<Batch>>, is_endless: bool, tag: Option<String>) -> Self {
+    fn new(batches: BoxStream<'static, Result<Batch>>, is_streaming: bool, tag: Option<String>) -> Self {
         Self {
             batches: batches.fuse(),
-            held: Vec::new().into_iter(),
-            is_whole: true,
-            is_endless,
-            is_on_a_row: false,
+            buffered: Vec::new().into_iter(),
+            is_consistent: true,
+            is_streaming,
+            is_on_row: false,
             tag,
         }
     }
 
-    pub fn of_a_query(rows: BoxStream<'static, Result<Vec<Values>>>, tag: Option<String>) -> Self {
-        Self::new(rows.map_ok(|rows| Batch { rows, is_whole: true }).boxed(), false, tag)
+    pub fn from_query(rows: BoxStream<'static, Result<Vec<Values>>>, tag: Option<String>) -> Self {
+        Self::new(rows.map_ok(|rows| Batch { rows, is_consistent: true }).boxed(), false, tag)
     }
 
-    pub fn at_hand(rows: Vec<Values>, tag: &str) -> Self {
-        Self::of_a_query(stream::iter([Ok(rows)]).boxed(), Some(tag.into()))
+    pub fn from_vec(rows: Vec<Values>, tag: &str) -> Self {
+        Self::from_query(stream::iter([Ok(rows)]).boxed(), Some(tag.into()))
     }
 
-    pub fn endless(batches: BoxStream<'static, Result<Batch>>) -> Self {
+    pub fn streaming(batches: BoxStream<'static, Result<Batch>>) -> Self {
         Self::new(batches, true, None)
     }
 
-    /// Answers how many it sent.
+    /// Sends rows up to the limit, and returns how many were sent.
     pub async fn send(
         &mut self,
-        wanted: Wanted,
+        limit: SendLimit,
         mut sink: Sink<'_, '_>,
-        watch: &Watch,
+        interrupts: &Interrupts,
         client: &mut dyn Client,
     ) -> Result<u64> {
         let mut sent = 0;
-        while sent < wanted.count {
-            let Some(mut row) = self.held.next() else {
-                let Some(batch) = self.next(wanted.patience, sent > 0, watch, client).await? else { break };
-                (self.held, self.is_whole) = (batch.rows.into_iter(), batch.is_whole);
+        while sent < limit.count {
+            let Some(mut row) = self.buffered.next() else {
+                let Some(batch) = self.next(limit.wait, sent > 0, interrupts, client).await? else { break };
+                (self.buffered, self.is_consistent) = (batch.rows.into_iter(), batch.is_consistent);
                 continue;
             };
             match &mut sink {
-                Sink::Rows(presenter) => {
-                    presenter.present(&mut row)?;
+                Sink::Rows(encoder) => {
+                    encoder.encode(&mut row)?;
                     client.push(Reply::Row(&row));
                 }
-                Sink::Copy(presenter, copier) => {
-                    presenter.present(&mut row)?;
-                    client.push(Reply::CopyData(copier.row(&row)));
+                Sink::Copy(encoder, writer) => {
+                    encoder.encode(&mut row)?;
+                    client.push(Reply::CopyData(writer.row(&row)));
                 }
-                Sink::Nowhere => {}
+                Sink::Discard => {}
             }
             sent += 1;
             if client.is_full() {
                 client.flush().await?;
             }
         }
-        if wanted.count > 0 {
-            self.is_on_a_row = sent == wanted.count;
+        if limit.count > 0 {
+            self.is_on_row = sent == limit.count;
         }
         Ok(sent)
     }
 
-    /// `None` at the end of the rows, or of the patience.
+    /// Returns the next batch, or `None` if the rows are exhausted or the wait has expired.
     async fn next(
         &mut self,
-        patience: Patience,
+        wait: Wait,
         has_sent: bool,
-        watch: &Watch,
+        interrupts: &Interrupts,
         client: &mut dyn Client,
     ) -> Result<Option<Batch>> {
         tokio::task::consume_budget().await;
-        if !self.is_endless {
-            return watch.over(self.batches.try_next()).await;
+        if !self.is_streaming {
+            return interrupts.run(self.batches.try_next()).await;
         }
-        let deadline = match patience {
-            // A `FETCH` ends between transactions, and after all first rows.
-            Patience::Until(deadline) if self.is_whole => Some(deadline),
-            Patience::ForAny if self.is_whole && has_sent => Some(Instant::now()),
+        let deadline = match wait {
+            // A `FETCH` ends only between transactions, and never in the middle of the initial snapshot.
+            Wait::Until(deadline) if self.is_consistent => Some(deadline),
+            Wait::UntilFirstRow if self.is_consistent && has_sent => Some(Instant::now()),
             _ => None,
         };
-        if let Some(batch) = watch.over(async { Ok(self.batches.try_next().now_or_never()) }).await? {
+        if let Some(batch) = interrupts.run(async { Ok(self.batches.try_next().now_or_never()) }).await? {
             return batch;
         }
         if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
@@ -141,7 +141,7 @@ impl Rows {
         }
         client.flush().await?;
         tokio::select! {
-            batch = watch.over(self.batches.try_next()) => batch,
+            batch = interrupts.run(self.batches.try_next()) => batch,
             () = until(deadline) => Ok(None),
         }
     }

@@ -1,24 +1,24 @@
-//! Running a statement.
+//! Statement execution.
 
 use super::analysis::{Analysis, Subject};
 use super::machine::{Effect, Event, Kind, Rule, Status};
 use super::portal::{Portal, Progress};
-use super::rows::{Rows, Sink, Wanted};
+use super::rows::{Rows, Sink, SendLimit};
 use super::{Client, Protocol, Reply, Session, subscribe};
 use crate::console::database::Values;
-use crate::console::engine::{Answer, Field, Prepared};
+use crate::console::engine::{QueryResult, Field, Prepared};
 use crate::console::error::{Result, SqlError};
 use crate::console::statement::{Assignment, Statement};
-use crate::console::values::{Formats, Presenter};
+use crate::console::values::{Formats, RowEncoder};
 use crate::console::{settings, views};
 use std::sync::Arc;
 
-/// What a client wants of a portal.
+/// What a client requests from a portal.
 #[derive(Clone, Copy)]
 pub struct Demand {
-    /// So many at most.
+    /// The maximum number of rows.
     pub rows: u64,
-    /// The columns, too: it does not ask for them by itself.
+    /// Whether to send the column description too, because the client does not request it separately.
     pub with_fields: bool,
 }
 
@@ -27,7 +27,7 @@ impl Demand {
 }
 
 impl Session {
-    /// Runs a portal, or goes on with it. Answers the tag; `None` where it has sent as many rows as were asked for.
+    /// Runs or resumes a portal. Returns the command tag, or `None` if the portal is suspended after sending the requested number of rows.
     pub(super) async fn run(
         &mut self,
         portal: &mut Portal,
@@ -39,48 +39,48 @@ impl Session {
         if matches!(portal.progress, Progress::Bound) {
             client.push(Reply::Starting { has_rows: fields.is_some(), is_streaming: analysis.kind == Kind::Subscribe });
             portal.progress = Progress::Done;
-            if let Some(tag) = self.begin_to_run(portal, client).await? {
+            if let Some(tag) = self.start_portal(portal, client).await? {
                 return Ok(Some(tag));
             }
         }
-        if let (Statement::Fetch(fetch), Progress::Fetching(left)) = (&analysis.statement, &mut portal.progress) {
-            return self.fetch(fetch, left, &portal.formats, demand, client).await;
+        if let (Statement::Fetch(fetch), Progress::Fetching(remaining)) = (&analysis.statement, &mut portal.progress) {
+            return self.fetch(fetch, remaining, &portal.formats, demand, client).await;
         }
         let Progress::Open(rows) = &mut portal.progress else {
             return Err(SqlError::new("55000", "this portal has run, and cannot be run again"));
         };
-        let presenter = self.presenter(fields.as_deref().unwrap_or_default(), &portal.formats)?;
+        let encoder = self.row_encoder(fields.as_deref().unwrap_or_default(), &portal.formats)?;
         if let (Some(fields), true) = (&fields, demand.with_fields) {
             client.push(Reply::Fields(fields, &portal.formats));
         }
-        let sink = if fields.is_some() { Sink::Rows(&presenter) } else { Sink::Nowhere };
+        let sink = if fields.is_some() { Sink::Rows(&encoder) } else { Sink::Discard };
         let count = if fields.is_some() { demand.rows } else { u64::MAX };
-        let sent = rows.send(Wanted { count, ..Wanted::ALL }, sink, &self.watch, client).await?;
+        let sent = rows.send(SendLimit { count, ..SendLimit::ALL }, sink, &self.interrupts, client).await?;
         let tag = (sent < count).then(|| rows.tag.clone().unwrap_or_else(|| format!("SELECT {sent}")));
         if fields.is_none() {
-            // Or a second Execute would answer a write's tag, and write nothing.
+            // Otherwise a second Execute would return a write's command tag without writing anything.
             portal.progress = Progress::Done;
         }
         Ok(tag)
     }
 
-    pub(super) fn presenter(&self, fields: &[Field], formats: &Formats) -> Result<Presenter> {
-        Presenter::new(fields, formats, self.shared.lock_settings().style())
+    pub(super) fn row_encoder(&self, fields: &[Field], formats: &Formats) -> Result<RowEncoder> {
+        RowEncoder::new(fields, formats, self.shared.lock_settings().style())
     }
 
-    /// Answers the tag of a statement that is over. Else the portal is open.
-    async fn begin_to_run(&mut self, portal: &mut Portal, client: &mut dyn Client) -> Result<Option<String>> {
+    /// Starts a portal. Returns the command tag if the statement has already finished; otherwise the portal is left open.
+    async fn start_portal(&mut self, portal: &mut Portal, client: &mut dyn Client) -> Result<Option<String>> {
         let analysis = Arc::clone(&portal.analysis);
         if let Some(tag) = self.control_transaction(&analysis.statement, client).await? {
             return Ok(Some(tag.into()));
         }
-        self.permit(&analysis)?;
+        self.authorize(&analysis)?;
         if analysis.kind == Kind::Subscribe && client.protocol() == Protocol::Http && analysis.fields.is_some() {
             return Err(SqlError::new("0A000", "SUBSCRIBE is unsupported via this API").with_hint("Use /ws."));
         }
-        let effect = self.apply(self.event_of(analysis.kind), client)?;
+        let effect = self.apply(self.statement_event(analysis.kind), client)?;
         if analysis.kind == Kind::Single {
-            return self.single(portal, effect, client).await.map(|tag| Some(tag.into()));
+            return self.run_or_defer(portal, effect, client).await.map(|tag| Some(tag.into()));
         }
         let tag = match (&analysis.statement, &analysis.subject) {
             (Statement::Declare { name, .. }, Subject::Inner(inner)) => {
@@ -89,12 +89,12 @@ impl Session {
             (Statement::Copy { format, .. }, Subject::Inner(inner)) => {
                 self.copy_to(format, inner, &portal.parameters, client).await?
             }
-            (Statement::CopyFrom(asked), Subject::Inner(inner)) => self.copy_from(asked, inner, client).await?,
+            (Statement::CopyFrom(copy), Subject::Inner(inner)) => self.copy_from(copy, inner, client).await?,
             (Statement::Fetch(fetch), _) => {
                 portal.progress = Progress::Fetching(fetch.count);
                 return Ok(None);
             }
-            _ => match self.housekeep(&analysis, client)? {
+            _ => match self.run_session_statement(&analysis, client)? {
                 Some(tag) => tag.into(),
                 None => {
                     portal.progress = Progress::Open(self.open_rows(&analysis, &portal.parameters, client).await?);
@@ -108,13 +108,13 @@ impl Session {
         Ok(Some(tag))
     }
 
-    pub(super) fn event_of(&self, kind: Kind) -> Event {
+    pub(super) fn statement_event(&self, kind: Kind) -> Event {
         let settings = self.shared.lock_settings();
         let rule = if settings.get("transaction_rule") == "strict" { Rule::Strict } else { Rule::Mixed };
         Event::Statement { kind, rule, is_read_only: settings.get("transaction_read_only") == "on" }
     }
 
-    /// `None` for every other statement.
+    /// Runs a transaction control statement and returns its command tag. Returns `None` for any other statement.
     async fn control_transaction(
         &mut self,
         statement: &Statement,
@@ -135,7 +135,7 @@ impl Session {
         }))
     }
 
-    /// `COMMIT` or `ROLLBACK`. A chain begins the next transaction, with the same modes.
+    /// Runs `COMMIT` or `ROLLBACK`. `AND CHAIN` begins the next transaction with the same modes.
     async fn finish(&mut self, event: Event, is_chained: bool, client: &mut dyn Client) -> Result<&'static str> {
         let chained = match self.state.status {
             _ if !is_chained => None,
@@ -145,7 +145,7 @@ impl Session {
         };
         let tag = match self.apply(event, client)? {
             effect if effect == Effect::RollBack || event == Event::Rollback => "ROLLBACK",
-            Effect::RunRecorded => self.run_recorded(client).await.map(|()| "COMMIT")?,
+            Effect::RunDeferred => self.run_deferred(client).await.map(|()| "COMMIT")?,
             _ => self.commit().await.map(|()| "COMMIT")?,
         };
         if let Some(modes) = chained {
@@ -174,9 +174,9 @@ impl Session {
         self.assign(&names.into_iter().map(|name| (name, None)).collect::<Vec<_>>(), false)
     }
 
-    /// Runs a statement that changes only the session; `None` for every other.
-    fn housekeep(&mut self, analysis: &Analysis, client: &mut dyn Client) -> Result<Option<&'static str>> {
-        let (done, tag) = match (&analysis.statement, &analysis.subject) {
+    /// Runs a statement that changes only the session, and returns its command tag. Returns `None` for any other statement.
+    fn run_session_statement(&mut self, analysis: &Analysis, client: &mut dyn Client) -> Result<Option<&'static str>> {
+        let (result, tag) = match (&analysis.statement, &analysis.subject) {
             (Statement::Set { tag, assignments, is_local }, _) => {
                 if *is_local && self.state.status == Status::Started {
                     let warning =
@@ -190,9 +190,9 @@ impl Session {
                 self.statements.clear();
                 (self.reset_all(), "DISCARD ALL")
             }
-            (Statement::Vacuous(tag), _) => (Ok(()), *tag),
+            (Statement::NoOp(tag), _) => (Ok(()), *tag),
             (Statement::Prepare { name, .. }, Subject::Inner(inner)) => {
-                (self.keep_statement(name, Arc::clone(inner)), "PREPARE")
+                (self.store_statement(name, Arc::clone(inner)), "PREPARE")
             }
             (Statement::Deallocate(Some(name)), _) => {
                 (self.statement(name).map(|_| self.close_statement(name)), "DEALLOCATE")
@@ -208,7 +208,7 @@ impl Session {
             }
             _ => return Ok(None),
         };
-        done.map(|()| Some(tag))
+        result.map(|()| Some(tag))
     }
 
     pub(super) async fn open_rows(
@@ -221,31 +221,31 @@ impl Session {
         Ok(match (&analysis.statement, &analysis.subject) {
             (Statement::Query(query), Subject::Prepared(prepared)) => {
                 let context = self.context();
-                let answer = prepared.execute(own_parameters(&**prepared, parameters), &context);
-                let Answer { rows, tag, notices } =
-                    self.watch.over(answer).await.map_err(|error| query.place(error))?;
-                self.pass_on(notices, client);
-                Rows::of_a_query(rows, tag)
+                let result = prepared.execute(used_parameters(&**prepared, parameters), &context);
+                let QueryResult { rows, tag, notices } =
+                    self.interrupts.run(result).await.map_err(|error| query.adjust_position(error))?;
+                self.send_notices(notices, client);
+                Rows::from_query(rows, tag)
             }
-            (Statement::Subscribe(asked), Subject::Table(table)) => {
-                Rows::endless(self.watch.over(subscribe::batches(&*self.shared, table, asked)).await?)
+            (Statement::Subscribe(options), Subject::Table(table)) => {
+                Rows::streaming(self.interrupts.run(subscribe::batches(&*self.shared, table, options)).await?)
             }
-            (Statement::ShowView(name), _) => Rows::at_hand(self.watch.over(console.view(name)?.rows()).await?, "SHOW"),
+            (Statement::ShowView(name), _) => Rows::from_vec(self.interrupts.run(console.view(name)?.rows()).await?, "SHOW"),
             (Statement::ExplainTransaction(id), _) => {
-                Rows::at_hand(self.watch.over(views::transactions::explain(&console.daemon, id)).await?, "EXPLAIN")
+                Rows::from_vec(self.interrupts.run(views::transactions::explain(&console.daemon, id)).await?, "EXPLAIN")
             }
-            (Statement::Show(name), _) => Rows::at_hand(self.shown(name.as_deref())?, "SHOW"),
+            (Statement::Show(name), _) => Rows::from_vec(self.show_settings(name.as_deref())?, "SHOW"),
             _ => return Err(SqlError::new("XX000", "this statement has no rows")),
         })
     }
 
-    pub(super) fn pass_on(&self, notices: Vec<(&'static str, String)>, client: &mut dyn Client) {
+    pub(super) fn send_notices(&self, notices: Vec<(&'static str, String)>, client: &mut dyn Client) {
         for (code, message) in notices {
             self.notify("NOTICE", &SqlError::new(code, message), client);
         }
     }
 
-    fn shown(&self, name: Option<&str>) -> Result<Vec<Values>> {
+    fn show_settings(&self, name: Option<&str>) -> Result<Vec<Values>> {
         let settings = self.shared.lock_settings();
         let Some(name) = name else {
             return Ok(settings
@@ -259,7 +259,7 @@ impl Session {
     }
 }
 
-/// A client may declare more than its statement uses.
-pub(super) fn own_parameters<'a>(prepared: &dyn Prepared, parameters: &'a Values) -> &'a [Option<bytes::Bytes>] {
+/// Returns the parameters that the statement uses. A client may declare more.
+pub(super) fn used_parameters<'a>(prepared: &dyn Prepared, parameters: &'a Values) -> &'a [Option<bytes::Bytes>] {
     parameters.get(..prepared.description().parameters.len()).unwrap_or(parameters)
 }

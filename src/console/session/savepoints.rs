@@ -12,52 +12,52 @@ pub(super) struct Savepoint {
     operation: Operation,
     writes: database::Savepoint,
     settings: Changes,
-    /// Portals that were opened after it may show writes that are taken back.
+    /// The number of portals created so far. Portals that are opened later may expose writes that a rollback undoes.
     portals: u64,
 }
 
 impl Session {
     pub(super) fn savepoint(&mut self, name: &str, client: &mut dyn Client) -> Result {
         self.apply(Event::Savepoint, client)?;
-        // JDBC sets one before every statement, and releases none.
+        // JDBC sets a savepoint before every statement, and never releases them.
         if self.savepoints.len() >= CONSOLE_SAVEPOINTS_MAX {
             self.savepoints.pop_front();
         }
         self.savepoints.push_back(Savepoint {
             name: name.into(),
             operation: self.state.operation,
-            writes: self.shared.begun().map(|transaction| transaction.savepoint()).unwrap_or_default(),
+            writes: self.shared.current_transaction().map(|transaction| transaction.savepoint()).unwrap_or_default(),
             settings: self.shared.lock_settings().changes(),
-            portals: self.portals_kept,
+            portals: self.portals_created,
         });
         Ok(())
     }
 
     pub(super) fn release(&mut self, name: &str, client: &mut dyn Client) -> Result {
         self.apply(Event::Savepoint, client)?;
-        self.place_of(name).map(|place| self.savepoints.truncate(place))
+        self.savepoint_index(name).map(|index| self.savepoints.truncate(index))
     }
 
     pub(super) async fn roll_back_to(&mut self, name: &str, client: &mut dyn Client) -> Result {
         if self.state.status != Status::Failed {
             self.apply(Event::Savepoint, client)?;
         }
-        let place = self.place_of(name)?;
-        self.savepoints.truncate(place + 1);
-        let Savepoint { operation, writes, ref settings, portals, .. } = self.savepoints[place];
+        let index = self.savepoint_index(name)?;
+        self.savepoints.truncate(index + 1);
+        let Savepoint { operation, writes, ref settings, portals, .. } = self.savepoints[index];
         self.shared.roll_back_settings(settings);
-        self.portals.retain(|_, portal| portal.number <= portals);
+        self.portals.retain(|_, portal| portal.sequence <= portals);
         if operation != Operation::SingleStatement {
-            self.recorded = None;
+            self.deferred = None;
         }
-        if let Some(transaction) = self.shared.begun() {
-            self.shared.go_on_with(transaction.roll_back_to(writes).await?);
+        if let Some(transaction) = self.shared.current_transaction() {
+            self.shared.replace_transaction(transaction.roll_back_to(writes).await?);
         }
         self.apply(Event::RollbackTo(operation), client).map(drop)
     }
 
-    fn place_of(&self, name: &str) -> Result<usize> {
-        let place = self.savepoints.iter().rposition(|savepoint| savepoint.name == name);
-        place.ok_or_else(|| SqlError::new("3B001", format!("savepoint \"{}\" does not exist", name)))
+    fn savepoint_index(&self, name: &str) -> Result<usize> {
+        let index = self.savepoints.iter().rposition(|savepoint| savepoint.name == name);
+        index.ok_or_else(|| SqlError::new("3B001", format!("savepoint \"{}\" does not exist", name)))
     }
 }

@@ -12,11 +12,11 @@ use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use std::sync::Arc;
 
-/// Looks a name up as a query does.
-pub fn table(context: &dyn Context, wanted: &TableName) -> Result<Arc<Table>> {
-    context.may_read()?;
+/// Resolves a table name as a query does.
+pub fn table(context: &dyn Context, table_name: &TableName) -> Result<Arc<Table>> {
+    context.check_read_privilege()?;
     let database = context.database()?;
-    let schemas = match &wanted.schema {
+    let schemas = match &table_name.schema {
         Some(schema) => vec![schema.clone()],
         None => {
             let path = context.setting("search_path").unwrap_or_default();
@@ -28,15 +28,15 @@ pub fn table(context: &dyn Context, wanted: &TableName) -> Result<Arc<Table>> {
                 .collect()
         }
     };
-    schemas.iter().find_map(|schema| database.table(schema, &wanted.name)).ok_or_else(|| {
-        let schema = wanted.schema.as_ref().map(|schema| format!("{schema}.")).unwrap_or_default();
-        SqlError::new("42P01", format!("relation \"{schema}{}\" does not exist", wanted.name))
+    schemas.iter().find_map(|schema| database.table(schema, &table_name.name)).ok_or_else(|| {
+        let schema = table_name.schema.as_ref().map(|schema| format!("{schema}.")).unwrap_or_default();
+        SqlError::new("42P01", format!("relation \"{schema}{}\" does not exist", table_name.name))
             .with_hint("SHOW TABLES lists what there is.")
     })
 }
 
-pub fn fields(table: &Table, asked: &Subscribe) -> Vec<Field> {
-    let progressed = asked.with_progress.then(|| field("_progressed", &Type::BOOL));
+pub fn fields(table: &Table, options: &Subscribe) -> Vec<Field> {
+    let progressed = options.with_progress.then(|| field("_progressed", &Type::BOOL));
     let head = [Some(field("_hybrid_time", &Type::NUMERIC)), progressed, Some(field("_change", &Type::TEXT))];
     let columns =
         table.columns.iter().map(|column| field(&column.name, &types::named(&column.type_name).unwrap_or(Type::TEXT)));
@@ -46,25 +46,25 @@ pub fn fields(table: &Table, asked: &Subscribe) -> Vec<Field> {
 pub async fn batches(
     context: &dyn Context,
     table: &Table,
-    asked: &Subscribe,
+    options: &Subscribe,
 ) -> Result<BoxStream<'static, Result<Batch>>> {
-    if self::table(context, &asked.table)?.columns != table.columns {
+    if self::table(context, &options.table)?.columns != table.columns {
         return Err(SqlError::stale());
     }
-    let updates = context.database()?.subscribe(table, asked.with_rows).await?;
-    let shape = Shape { with_progress: asked.with_progress, columns: table.columns.len() };
-    Ok(updates.map_ok(move |update| shape.batch(update)).boxed())
+    let updates = context.database()?.subscribe(table, options.with_rows).await?;
+    let layout = RowLayout { with_progress: options.with_progress, columns: table.columns.len() };
+    Ok(updates.map_ok(move |update| layout.batch(update)).boxed())
 }
 
 #[derive(Clone, Copy)]
-struct Shape {
+struct RowLayout {
     with_progress: bool,
     columns: usize,
 }
 
-impl Shape {
+impl RowLayout {
     fn batch(self, update: Update) -> Batch {
-        let is_whole = !matches!(update, Update::Rows { .. });
+        let is_consistent = !matches!(update, Update::Rows { .. });
         let rows = match update {
             Update::Rows { time, rows } => self.rows(time, rows.into_iter().map(RowChange::Upsert)),
             Update::Transaction { time, changes } => self.rows(time, changes),
@@ -73,7 +73,7 @@ impl Shape {
             }
             Update::Progress(_) => Vec::new(),
         };
-        Batch { rows, is_whole }
+        Batch { rows, is_consistent }
     }
 
     fn rows(self, time: HybridTime, changes: impl IntoIterator<Item = RowChange>) -> Vec<Values> {

@@ -1,4 +1,4 @@
-//! A session's settings. Changes share the fate of their transaction.
+//! A session's settings. Changes commit or roll back with their transaction.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -14,29 +14,29 @@ use known::{MESSAGE_LEVELS, SETTINGS};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A transaction's own, each with the setting that it begins with.
+/// The transaction modes, each with the setting that provides its default.
 const MODES: [(&str, &str); 3] = [
     ("transaction_deferrable", "default_transaction_deferrable"),
     ("transaction_isolation", "default_transaction_isolation"),
     ("transaction_read_only", "default_transaction_read_only"),
 ];
 
-/// Values by the names that [`SETTINGS`] has.
+/// Values, keyed by the canonical names in [`SETTINGS`].
 type Layer = BTreeMap<String, String>;
 
 pub struct Changes([Layer; 2]);
 
-/// Each layer hides those above it.
+/// A session's settings, in layers. Each layer overrides those declared before it.
 #[derive(Default)]
 pub struct Settings {
-    /// What the client asked for when it connected: where `RESET` leads.
+    /// The values that the client requested when it connected, which `RESET` restores.
     initial: Layer,
     committed: Layer,
     uncommitted: Layer,
     local: Layer,
-    /// What the client was told last.
+    /// The values that were last reported to the client.
     reported: Layer,
-    /// Nothing has changed since.
+    /// Whether nothing has changed since the last report.
     is_reported: bool,
 }
 
@@ -47,7 +47,7 @@ impl Settings {
         Self { initial: initial.map(|(name, value)| (name.into(), value.into())).into(), ..Self::default() }
     }
 
-    /// A setting's name as it is shown, and its value.
+    /// Returns a setting's canonical name and its value.
     #[must_use]
     pub fn find(&self, name: &str) -> Option<(String, &str)> {
         match known::find(name) {
@@ -61,7 +61,7 @@ impl Settings {
         layers.into_iter().find_map(|layer| layer.get(name)).map(String::as_str)
     }
 
-    /// The value of a setting that is named as it is shown.
+    /// Returns the value of a setting, given its canonical name.
     #[must_use]
     pub fn get(&self, name: &str) -> &str {
         self.stored(name).unwrap_or_else(|| match MODES.iter().find(|(mode, _)| *mode == name) {
@@ -75,15 +75,15 @@ impl Settings {
         SETTINGS.iter().map(|setting| (setting.name.into(), self.get(setting.name).into())).collect()
     }
 
-    /// A limit in time; `None` where it is 0.
+    /// Returns a timeout setting, or `None` if it is 0.
     #[must_use]
-    pub fn span(&self, name: &str) -> Option<Duration> {
-        read::span(self.get(name)).filter(|span| !span.is_zero())
+    pub fn timeout(&self, name: &str) -> Option<Duration> {
+        read::duration(self.get(name)).filter(|span| !span.is_zero())
     }
 
-    /// Whether the client wants messages of this level.
+    /// Returns whether the client wants messages of this level.
     #[must_use]
-    pub fn hears(&self, level: &str) -> bool {
+    pub fn wants_level(&self, level: &str) -> bool {
         let rank = |level: &str| MESSAGE_LEVELS.iter().position(|known| known.eq_ignore_ascii_case(level));
         rank(level) >= rank(self.get("client_min_messages"))
     }
@@ -94,23 +94,23 @@ impl Settings {
         Style { zone, extra_float_digits: self.get("extra_float_digits").parse().unwrap_or(1) }
     }
 
-    /// The name and the value as they would be kept; `None` asks for the default.
+    /// Validates an assignment, and returns the name and value in canonical form. A `value` of `None` requests the default.
     ///
     /// # Errors
-    /// There is no such setting, or the value is not honoured.
-    pub fn checked(&self, name: &str, value: Option<&str>) -> Result<(String, String)> {
+    /// Fails if the setting does not exist, or the value is not supported.
+    pub fn validate(&self, name: &str, value: Option<&str>) -> Result<(String, String)> {
         if name.len() + value.map_or(0, str::len) > CONSOLE_SETTING_BYTES_MAX {
             return Err(SqlError::new("54000", format!("a setting is longer than {CONSOLE_SETTING_BYTES_MAX} bytes")));
         }
         let Some(setting) = known::find(name) else { return self.custom(name.to_ascii_lowercase(), value) };
         let value = match value {
-            Some(value) => setting.read(value)?,
+            Some(value) => setting.parse(value)?,
             None => self.initial.get(setting.name).map_or(setting.default, String::as_str).into(),
         };
         Ok((setting.name.into(), value))
     }
 
-    /// An application's own setting has a dot in its name.
+    /// Validates an application-defined setting, whose name must contain a dot.
     fn custom(&self, name: String, value: Option<&str>) -> Result<(String, String)> {
         if !name.contains('.') {
             return Err(unknown(&name));
@@ -123,10 +123,10 @@ impl Settings {
         Ok((name, value))
     }
 
-    /// Takes what [`Self::checked`] has answered.
+    /// Stores a name and value that [`Self::validate`] returned.
     pub fn put(&mut self, (name, value): (String, String), is_local: bool) {
         self.is_reported = false;
-        // A new default is for the next transaction.
+        // A new default applies only from the next transaction on.
         if let Some((mode, _)) = MODES.iter().find(|(_, default)| *default == name) {
             self.local.insert((*mode).into(), self.get(mode).into());
         }
@@ -138,18 +138,18 @@ impl Settings {
         }
     }
 
-    /// Sets what a client asks for when it connects.
+    /// Stores a value that the client requests when it connects.
     ///
     /// # Errors
-    /// As [`Self::checked`].
-    pub fn begin_with(&mut self, name: &str, value: &str) -> Result {
-        let (name, value) = self.checked(name, Some(value))?;
+    /// The same as for [`Self::validate`].
+    pub fn set_initial(&mut self, name: &str, value: &str) -> Result {
+        let (name, value) = self.validate(name, Some(value))?;
         let default = MODES.iter().find(|(mode, _)| *mode == name).map(|(_, default)| (*default).into());
         self.initial.insert(default.unwrap_or(name), value);
         Ok(())
     }
 
-    /// Clients that are given several hosts find the leader by this.
+    /// Sets `in_hot_standby`, which clients that are given several hosts use to find the leader.
     pub fn set_standby(&mut self, is_standby: bool) {
         let value = if is_standby { "on" } else { "off" };
         if self.get("in_hot_standby") != value {
@@ -158,12 +158,12 @@ impl Settings {
         }
     }
 
-    /// The names that `RESET ALL` resets.
+    /// Returns the names of the settings that `RESET ALL` resets.
     #[must_use]
     pub fn changed(&self) -> Vec<String> {
         let names = [&self.committed, &self.uncommitted, &self.local].into_iter().flat_map(Layer::keys);
-        let stays = |name: &str| MODES.iter().any(|(mode, _)| *mode == name);
-        names.filter(|name| !stays(name) && !known::find(name).is_some_and(known::Setting::is_fixed)).cloned().collect()
+        let is_mode = |name: &str| MODES.iter().any(|(mode, _)| *mode == name);
+        names.filter(|name| !is_mode(name) && !known::find(name).is_some_and(known::Setting::is_fixed)).cloned().collect()
     }
 
     pub fn commit(&mut self) {
@@ -171,7 +171,7 @@ impl Settings {
         self.roll_back();
     }
 
-    /// What the transaction has changed so far.
+    /// Returns what the transaction has changed so far.
     #[must_use]
     pub fn changes(&self) -> Changes {
         Changes([self.uncommitted.clone(), self.local.clone()])
@@ -188,17 +188,17 @@ impl Settings {
         self.local.clear();
     }
 
-    /// What the client has to be told.
-    pub fn news(&mut self) -> Vec<(String, String)> {
+    /// Returns the settings that must be reported to the client, and marks them as reported.
+    pub fn take_unreported(&mut self) -> Vec<(String, String)> {
         if std::mem::replace(&mut self.is_reported, true) {
             return Vec::new();
         }
         let values =
             SETTINGS.iter().filter(|setting| setting.is_reported).map(|setting| (setting.name, self.get(setting.name)));
-        let news = values.filter(|(name, value)| self.reported.get(*name).is_none_or(|told| told != value));
-        let news: Vec<(String, String)> = news.map(|(name, value)| (name.into(), value.into())).collect();
-        self.reported.extend(news.iter().cloned());
-        news
+        let unreported = values.filter(|(name, value)| self.reported.get(*name).is_none_or(|previous| previous != value));
+        let unreported: Vec<(String, String)> = unreported.map(|(name, value)| (name.into(), value.into())).collect();
+        self.reported.extend(unreported.iter().cloned());
+        unreported
     }
 }
 
@@ -212,30 +212,30 @@ mod tests {
     use super::*;
 
     fn set(settings: &mut Settings, name: &str, value: &str, is_local: bool) {
-        settings.put(settings.checked(name, Some(value)).unwrap(), is_local);
+        settings.put(settings.validate(name, Some(value)).unwrap(), is_local);
     }
 
     #[test]
-    fn changes_share_the_fate_of_their_transaction_and_are_reported() {
+    fn changes_commit_or_roll_back_with_their_transaction_and_are_reported() {
         let mut settings = Settings::new("ada", true);
-        settings.begin_with("timezone", "asia/tokyo").unwrap();
-        assert!(settings.news().contains(&("TimeZone".into(), "Asia/Tokyo".into())));
+        settings.set_initial("timezone", "asia/tokyo").unwrap();
+        assert!(settings.take_unreported().contains(&("TimeZone".into(), "Asia/Tokyo".into())));
         set(&mut settings, "statement_timeout", "60000", false);
         set(&mut settings, "application_name", "a", true);
         set(&mut settings, "default_transaction_read_only", "true", false);
         assert_eq!(settings.get("transaction_read_only"), "off");
-        assert_eq!(settings.news().len(), 2);
+        assert_eq!(settings.take_unreported().len(), 2);
         settings.commit();
-        assert_eq!(settings.news(), [("application_name".into(), String::new())]);
+        assert_eq!(settings.take_unreported(), [("application_name".into(), String::new())]);
         assert_eq!(settings.get("transaction_read_only"), "on");
         set(&mut settings, "statement_timeout", "0", false);
         settings.roll_back();
         assert_eq!(settings.get("statement_timeout"), "1min");
-        assert_eq!(settings.checked("TIMEZONE", None).unwrap().1, "Asia/Tokyo");
+        assert_eq!(settings.validate("TIMEZONE", None).unwrap().1, "Asia/Tokyo");
     }
 
     #[test]
-    fn what_is_not_honoured_is_refused() {
+    fn unsupported_settings_and_values_are_rejected() {
         let settings = Settings::new("ada", true);
         let cases = [
             ("DateStyle", "German", "22023"),
@@ -246,10 +246,10 @@ mod tests {
             ("work_mem", "1GB", "42704"),
         ];
         for (name, value, code) in cases {
-            assert_eq!(settings.checked(name, Some(value)).unwrap_err().code, code, "{name}");
+            assert_eq!(settings.validate(name, Some(value)).unwrap_err().code, code, "{name}");
         }
         for setting in SETTINGS.iter().filter(|setting| !setting.is_fixed()) {
-            assert_eq!(setting.read(setting.default).as_deref(), Ok(setting.default));
+            assert_eq!(setting.parse(setting.default).as_deref(), Ok(setting.default));
         }
     }
 }

@@ -1,8 +1,8 @@
-//! Values of settings and options, as PostgreSQL reads them.
+//! Parses the values of settings and options as PostgreSQL does.
 
 use std::time::Duration;
 
-/// Milliseconds of each unit, the largest first.
+/// Milliseconds per unit, largest unit first.
 const UNITS: [(&str, u64); 5] = [("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1_000), ("ms", 1)];
 
 #[must_use]
@@ -14,23 +14,23 @@ pub fn flag(text: &str) -> Option<bool> {
     }
 }
 
-/// `1.5s`, `2 min`; a number alone is milliseconds.
+/// Parses a duration such as `1.5s` or `2 min`. A bare number is in milliseconds.
 #[must_use]
-pub fn span(text: &str) -> Option<Duration> {
-    let (number, unit) = text.split_at(text.find(|letter: char| letter.is_ascii_alphabetic()).unwrap_or(text.len()));
+pub fn duration(text: &str) -> Option<Duration> {
+    let (number, unit) = text.split_at(text.find(|c: char| c.is_ascii_alphabetic()).unwrap_or(text.len()));
     let unit = match unit.trim() {
         "" => "ms",
         "second" | "seconds" => "s",
         unit => unit,
     };
-    let (_, each) = UNITS.iter().find(|(name, _)| *name == unit)?;
-    let millis = (number.trim().parse::<f64>().ok()? * *each as f64).round();
+    let (_, unit_millis) = UNITS.iter().find(|(name, _)| *name == unit)?;
+    let millis = (number.trim().parse::<f64>().ok()? * *unit_millis as f64).round();
     (0.0..=f64::from(i32::MAX)).contains(&millis).then(|| Duration::from_millis(millis as u64))
 }
 
-/// As `SHOW` prints it.
-pub(super) fn shown(span: Duration) -> String {
-    let millis = span.as_millis() as u64;
-    let unit = UNITS.iter().find(|(_, each)| millis > 0 && millis.is_multiple_of(*each));
-    unit.map_or_else(|| "0".into(), |(name, each)| format!("{}{name}", millis / each))
+/// Formats a duration as `SHOW` prints it.
+pub(super) fn format_duration(duration: Duration) -> String {
+    let millis = duration.as_millis() as u64;
+    let unit = UNITS.iter().find(|(_, unit_millis)| millis > 0 && millis.is_multiple_of(*unit_millis));
+    unit.map_or_else(|| "0".into(), |(name, unit_millis)| format!("{}{name}", millis / unit_millis))
 }

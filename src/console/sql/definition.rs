@@ -8,7 +8,7 @@ use super::sequence::Sequences;
 use super::syntax::{ColumnDefinition, Definition, Name};
 use super::types::{INT2, INT4, INT8, modifier};
 use crate::console::database::{SEQUENCES, TableColumn};
-use crate::console::engine::{Access, Answer, Context, Description, Prepared};
+use crate::console::engine::{Access, QueryResult, Context, Description, Prepared};
 use crate::console::error::{Result, SqlError};
 use crate::limits::{SQL_COLUMNS_MAX, SQL_DEPTH_MAX};
 use async_trait::async_trait;
@@ -20,18 +20,18 @@ type Notices = Vec<(&'static str, String)>;
 
 pub struct PreparedDefinition {
     engine: SqlEngine,
-    written: Definition,
+    definition: Definition,
     description: Description,
 }
 
-fn tag(written: &Definition) -> &'static str {
-    if matches!(written, Definition::Create { .. }) { "CREATE TABLE" } else { "DROP TABLE" }
+fn tag(definition: &Definition) -> &'static str {
+    if matches!(definition, Definition::Create { .. }) { "CREATE TABLE" } else { "DROP TABLE" }
 }
 
 impl PreparedDefinition {
-    pub fn new(engine: SqlEngine, written: Definition) -> Self {
-        let description = Description { access: Access::Single(tag(&written)), parameters: Vec::new(), fields: None };
-        Self { engine, written, description }
+    pub fn new(engine: SqlEngine, definition: Definition) -> Self {
+        let description = Description { access: Access::Single(tag(&definition)), parameters: Vec::new(), fields: None };
+        Self { engine, definition, description }
     }
 }
 
@@ -41,18 +41,18 @@ impl Prepared for PreparedDefinition {
         &self.description
     }
 
-    async fn execute(&self, _: &[Option<Bytes>], context: &Arc<dyn Context>) -> Result<Answer> {
-        let notices = match self.written.clone() {
+    async fn execute(&self, _: &[Option<Bytes>], context: &Arc<dyn Context>) -> Result<QueryResult> {
+        let notices = match self.definition.clone() {
             Definition::Create { table, columns, key, if_not_exists } => {
-                let (own, name) = (context.clone(), table.last().to_owned());
-                let columns = self.engine.workers.run(move |_| table_columns(&*own, &name, &columns, &key)).await?;
+                let (worker_context, name) = (context.clone(), table.last().to_owned());
+                let columns = self.engine.workers.run(move |_| table_columns(&*worker_context, &name, &columns, &key)).await?;
                 create(&**context, &table, columns, if_not_exists).await?
             }
             Definition::Drop { tables, if_exists } => {
                 drop_all(&**context, &self.engine.sequences, &tables, if_exists).await?
             }
         };
-        Ok(Answer { rows: futures::stream::empty().boxed(), tag: Some(tag(&self.written).to_owned()), notices })
+        Ok(QueryResult { rows: futures::stream::empty().boxed(), tag: Some(tag(&self.definition).to_owned()), notices })
     }
 }
 
@@ -79,7 +79,7 @@ fn table_columns(
             }
             Binder::new("", context, Vec::new(), SQL_DEPTH_MAX).default_of(name, (ty, modifier), default.as_deref())?;
             let (type_name, key) = (format!("{}{}", ty.name(), modifier::printed(ty, modifier)), key.contains(name));
-            let default = default.clone().or(numbering.map(|numbering| numbering.text(table, name)));
+            let default = default.clone().or(numbering.map(|numbering| numbering.default_text(table, name)));
             Ok(TableColumn {
                 name: name.clone(),
                 type_name,
@@ -110,13 +110,13 @@ async fn create(context: &dyn Context, name: &Name, columns: Vec<TableColumn>, i
         }
         outcome => outcome?,
     }
-    let hiding = catalog::find(context, name).ok().filter(|found| found.schema() != schema);
+    let shadowing = catalog::find(context, name).ok().filter(|found| found.schema() != schema);
     let notice =
         |found: Origin| format!("\"{name}\" means the table in {}; write {schema}.{name} for yours", found.schema());
-    Ok(hiding.map(|found| ("00000", notice(found))).into_iter().collect())
+    Ok(shadowing.map(|found| ("00000", notice(found))).into_iter().collect())
 }
 
-/// Looks at all names before it drops the first.
+/// Drops the tables. All names are resolved before the first table is dropped.
 async fn drop_all(context: &dyn Context, sequences: &Sequences, names: &[Name], if_exists: bool) -> Result<Notices> {
     let (mut tables, mut notices) = (Vec::new(), Vec::new());
     for name in names {
@@ -129,12 +129,12 @@ async fn drop_all(context: &dyn Context, sequences: &Sequences, names: &[Name], 
             Err(_) => return fail("42P01", format!("table \"{name}\" does not exist")),
         }
     }
-    // The database refuses a replicated one: that comes first.
+    // Replicated tables go first, so that the database rejects them before anything is dropped.
     tables.sort_by_key(|table| table.is_local);
     for table in tables {
         let database = context.database()?;
         database.drop_table(&table).await?;
-        sequences.forget(&*database, &table).await;
+        sequences.remove_table(&*database, &table).await;
     }
     Ok(notices)
 }

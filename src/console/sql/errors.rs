@@ -1,4 +1,4 @@
-//! The errors that many parts of the engine give.
+//! Errors that are raised throughout the engine.
 
 use crate::console::error::{Result, SqlError};
 use std::fmt::Display;
@@ -9,13 +9,13 @@ pub fn fail<T>(code: &'static str, message: impl Into<String>) -> Result<T> {
     Err(SqlError::new(code, message))
 }
 
-/// For what PostgreSQL would answer, and this engine cannot answer in the same way.
-pub fn refusal(what: impl Display) -> SqlError {
+/// Returns the error for a feature that PostgreSQL has, but this engine cannot provide with identical results.
+pub fn unsupported_error(what: impl Display) -> SqlError {
     SqlError::new("0A000", format!("the console does not support {what}")).with_hint("docs/sql.md lists what it does.")
 }
 
-pub fn refuse<T>(what: impl Display) -> Result<T> {
-    Err(refusal(what))
+pub fn unsupported<T>(what: impl Display) -> Result<T> {
+    Err(unsupported_error(what))
 }
 
 pub fn too_complex<T>() -> Result<T> {
@@ -39,7 +39,7 @@ pub fn internal(what: impl Display) -> SqlError {
     SqlError::new("XX000", format!("the query engine failed: {what}")).with_hint("Please report this statement.")
 }
 
-/// As much of a text as a message should repeat.
+/// Truncates a text for quoting in an error message.
 pub fn excerpt(text: &str) -> &str {
     &text[..text.floor_char_boundary(200)]
 }

@@ -5,7 +5,7 @@ use super::expr::{Expr, Op};
 use super::plan::{Node, Plan};
 use super::syntax::JoinKind;
 use super::types::TEXT;
-use crate::console::engine::{Access, Answer, Context, Description, Field, Prepared};
+use crate::console::engine::{Access, QueryResult, Context, Description, Field, Prepared};
 use crate::console::error::Result;
 use crate::limits::SQL_EXPLAINED_LINES;
 use async_trait::async_trait;
@@ -20,7 +20,7 @@ pub struct Explanation {
 }
 
 impl Explanation {
-    pub fn of(compiled: &Compiled) -> Self {
+    pub fn new(compiled: &Compiled) -> Self {
         let field = Field { name: "QUERY PLAN".into(), type_oid: TEXT.0, type_modifier: -1 };
         let parameters = compiled.description.parameters.clone();
         let description = Description { access: Access::Constant, parameters, fields: Some(vec![field]) };
@@ -50,7 +50,7 @@ impl Explanation {
 
     fn add_subqueries(&mut self, depth: usize, expr: &Expr) {
         if let Op::Subquery(_, subquery) = &expr.op {
-            self.add_line(depth, if subquery.free.is_empty() { "Subquery, once" } else { "Subquery, for each row" });
+            self.add_line(depth, if subquery.outer_refs.is_empty() { "Subquery, once" } else { "Subquery, for each row" });
             self.add_plan(depth + 1, &subquery.plan);
         }
         expr.args.iter().for_each(|arg| self.add_subqueries(depth, arg));
@@ -58,15 +58,15 @@ impl Explanation {
 }
 
 fn operator(node: &Node) -> String {
-    let word = match node {
+    let label = match node {
         Node::Scan(scan) => {
-            let how = if scan.key.is_some() { "Key Lookup" } else { "Seq Scan" };
-            return format!("{how} on {}.{}", scan.origin.schema(), scan.origin.name());
+            let method = if scan.key.is_some() { "Key Lookup" } else { "Seq Scan" };
+            return format!("{method} on {}.{}", scan.origin.schema(), scan.origin.name());
         }
         Node::Join(join) => {
-            let how = if join.keys.is_empty() { "Nested Loop" } else { "Hash" };
+            let method = if join.keys.is_empty() { "Nested Loop" } else { "Hash" };
             let kind = if join.kind == JoinKind::Inner { String::new() } else { format!(" {:?}", join.kind) };
-            return format!("{how}{kind} Join");
+            return format!("{method}{kind} Join");
         }
         Node::Values(..) => "Values",
         Node::Filter(_) => "Filter",
@@ -78,10 +78,10 @@ fn operator(node: &Node) -> String {
         Node::Limit(_) => "Limit",
         Node::Union => "Append",
         Node::Recursive { .. } => "Recursive Union",
-        Node::Work(..) => "WorkTable Scan",
+        Node::WorkTable(..) => "WorkTable Scan",
         Node::Index(_) => "Materialize",
     };
-    word.to_owned()
+    label.to_owned()
 }
 
 #[async_trait]
@@ -90,8 +90,8 @@ impl Prepared for Explanation {
         &self.description
     }
 
-    async fn execute(&self, _: &[Option<Bytes>], _: &Arc<dyn Context>) -> Result<Answer> {
+    async fn execute(&self, _: &[Option<Bytes>], _: &Arc<dyn Context>) -> Result<QueryResult> {
         let rows = self.lines.iter().map(|line| vec![Some(line.clone().into())]).collect();
-        Ok(Answer { rows: futures::stream::iter([Ok(rows)]).boxed(), tag: Some("EXPLAIN".into()), notices: Vec::new() })
+        Ok(QueryResult { rows: futures::stream::iter([Ok(rows)]).boxed(), tag: Some("EXPLAIN".into()), notices: Vec::new() })
     }
 }

@@ -1,4 +1,4 @@
-//! Expressions whose names and types are resolved.
+//! Bound expressions, whose names and types have been resolved.
 
 use super::functions::Overload;
 use super::plan::Plan;
@@ -8,12 +8,12 @@ use std::cmp::Ordering;
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
-/// Numbers of columns.
-pub type Ids = BTreeSet<u32>;
+/// A set of column IDs.
+pub type ColumnIds = BTreeSet<u32>;
 
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Column {
-    /// No other column of the statement has it, so it also names a column of an outer query.
+    /// Unique within the statement, so it can also identify a column of an outer query.
     pub id: u32,
     pub ty: Type,
     pub modifier: i32,
@@ -33,56 +33,56 @@ pub enum Op {
     Parameter(usize),
     Column(u32),
     Call(&'static Overload),
-    /// The next number of a sequence.
-    Next(Sequence),
+    /// The next value of a sequence.
+    NextVal(Sequence),
     Cast {
         is_explicit: bool,
     },
-    /// [`order::key`].
+    /// The argument's comparison key; see [`order::key`].
     Key,
     Compare(Comparison),
     And,
     Or,
     Not,
     Is(Option<bool>),
-    /// Conditions and results in turn, then the result for all else.
+    /// The arguments are alternating conditions and results, followed by the `ELSE` result.
     Case,
     Coalesce,
     /// `greatest` or `least`.
     Extreme(Ordering),
     Array,
-    /// The second argument, in which [`Op::Held`] is the first: that is computed once, however often it is used.
-    Hold,
-    Held,
-    /// Tests the elements of the second argument by the first, in which [`Op::Item`] is each.
+    /// Evaluates the first argument once, and then the second, in which [`Op::LetValue`] refers to that value any number of times.
+    Let,
+    LetValue,
+    /// `ANY` or `ALL`: evaluates the first argument for each element of the second. [`Op::Item`] refers to the current element.
     Any {
         all: bool,
     },
     Item,
-    /// Whether a key is one of these.
+    /// Whether the argument, a comparison key, is in this set.
     In(Arc<HashSet<Value>>),
-    Subquery(Use, Arc<Subquery>),
+    Subquery(SubqueryKind, Arc<Subquery>),
 }
 
-/// What is asked of a subquery.
+/// How a subquery's result is used.
 #[derive(Clone, Copy, PartialEq)]
-pub enum Use {
+pub enum SubqueryKind {
     Scalar,
     Exists,
     Array,
-    /// As [`Op::Any`], with rows for elements.
+    /// Like [`Op::Any`], over rows instead of array elements.
     Any {
         all: bool,
     },
-    /// As [`Op::In`].
+    /// Like [`Op::In`], with the subquery's rows as the set.
     In,
 }
 
 pub struct Subquery {
     pub plan: Arc<Plan>,
     pub output: Expr,
-    /// The columns of outer queries that it reads.
-    pub free: Ids,
+    /// The columns of outer queries that the subquery reads.
+    pub outer_refs: ColumnIds,
 }
 
 impl PartialEq for Subquery {
@@ -96,9 +96,9 @@ pub enum Comparison {
     Equal,
     NotEqual,
     Less,
-    NotGreater,
+    LessOrEqual,
     Greater,
-    NotLess,
+    GreaterOrEqual,
     Distinct,
 }
 
@@ -108,9 +108,9 @@ impl Comparison {
             "=" => Self::Equal,
             "<>" => Self::NotEqual,
             "<" => Self::Less,
-            "<=" => Self::NotGreater,
+            "<=" => Self::LessOrEqual,
             ">" => Self::Greater,
-            ">=" => Self::NotLess,
+            ">=" => Self::GreaterOrEqual,
             "IS DISTINCT FROM" => Self::Distinct,
             _ => return None,
         })
@@ -120,14 +120,14 @@ impl Comparison {
         !matches!(self, Self::Equal | Self::NotEqual | Self::Distinct)
     }
 
-    pub fn holds(self, ordering: Ordering) -> bool {
+    pub fn is_satisfied_by(self, ordering: Ordering) -> bool {
         match self {
             Self::Equal => ordering.is_eq(),
             Self::NotEqual | Self::Distinct => ordering.is_ne(),
             Self::Less => ordering.is_lt(),
-            Self::NotGreater => ordering.is_le(),
+            Self::LessOrEqual => ordering.is_le(),
             Self::Greater => ordering.is_gt(),
-            Self::NotLess => ordering.is_ge(),
+            Self::GreaterOrEqual => ordering.is_ge(),
         }
     }
 }
@@ -147,7 +147,7 @@ impl Expr {
         Self::new(Op::Constant(value.into()), ty, [])
     }
 
-    pub fn test(op: Op, args: impl Into<Arc<[Self]>>) -> Self {
+    pub fn predicate(op: Op, args: impl Into<Arc<[Self]>>) -> Self {
         Self::new(op, BOOL, args)
     }
 
@@ -155,12 +155,12 @@ impl Expr {
         if let Op::Column(id) = self.op { Some(Column { id, ty: self.ty, modifier: self.modifier }) } else { None }
     }
 
-    /// Whether it only names a value.
+    /// Returns whether this is just a constant, a parameter or a column reference.
     pub fn is_plain(&self) -> bool {
         matches!(self.op, Op::Constant(_) | Op::Parameter(_) | Op::Column(_))
     }
 
-    /// What it is sorted, joined and grouped by.
+    /// Returns the comparison key by which this expression is sorted, joined and grouped.
     pub fn key(self) -> Self {
         match order::key_type(self.ty) {
             Some(ty) => Self::new(Op::Key, ty, [self]),
@@ -168,17 +168,17 @@ impl Expr {
         }
     }
 
-    pub fn add_reads(&self, ids: &mut Ids) {
+    pub fn add_reads(&self, ids: &mut ColumnIds) {
         match &self.op {
             Op::Column(id) => _ = ids.insert(*id),
-            Op::Subquery(_, subquery) => ids.extend(&subquery.free),
+            Op::Subquery(_, subquery) => ids.extend(&subquery.outer_refs),
             _ => {}
         }
         self.args.iter().for_each(|arg| arg.add_reads(ids));
     }
 
-    pub fn reads(&self) -> Ids {
-        let mut ids = Ids::new();
+    pub fn reads(&self) -> ColumnIds {
+        let mut ids = ColumnIds::new();
         self.add_reads(&mut ids);
         ids
     }
@@ -198,7 +198,7 @@ impl Expr {
 
     pub fn is_volatile(&self) -> bool {
         matches!(self.op, Op::Call(overload) if overload.is_volatile())
-            || matches!(self.op, Op::Next(_))
+            || matches!(self.op, Op::NextVal(_))
             || self.args.iter().any(Self::is_volatile)
     }
 

@@ -1,9 +1,8 @@
-//! The console's SQL.
+//! The console's SQL engine.
 //!
-//! Answers must equal PostgreSQL's to the last digit. DataFusion's planner and functions have other types and rules, and would differ
-//! silently; so names, types and values follow PostgreSQL's rules here, and DataFusion joins, sorts, groups and accounts for memory.
+//! Results must equal PostgreSQL's to the last digit. DataFusion's planner and functions have different types and rules, and would differ silently. So name resolution, types and values are implemented here by PostgreSQL's rules, and DataFusion provides joins, sorting, grouping and memory accounting.
 //!
-//! A statement's way: `syntax`, `bind` (with `catalog`, `functions` and `types`), `optimise`, and `run` on a thread of `worker`.
+//! A statement passes through `syntax`, `bind` (with `catalog`, `functions` and `types`), `optimize`, and then `run` on a `worker` thread.
 
 mod bind;
 mod catalog;
@@ -13,7 +12,7 @@ mod errors;
 mod explain;
 mod expr;
 mod functions;
-mod optimise;
+mod optimize;
 mod plan;
 mod prepared;
 mod run;
@@ -36,14 +35,14 @@ pub struct SqlEngine {
     sequences: Arc<sequence::Sequences>,
 }
 
-/// Tries a statement that is short and shallow where the caller is, which saves a thread. `work` gets the depth that it may have.
-fn if_small<T>(statement: &str, work: impl FnOnce(usize) -> Result<T>) -> Option<Result<T>> {
+/// Runs `work` on the caller's thread if the statement is short and shallow, which avoids a worker thread; otherwise returns `None`. `work` receives the maximum nesting depth.
+fn try_inline<T>(statement: &str, work: impl FnOnce(usize) -> Result<T>) -> Option<Result<T>> {
     let outcome = (statement.len() <= SQL_SMALL_BYTES).then(|| work(SQL_SMALL_DEPTH));
     outcome.filter(|outcome| !outcome.as_ref().is_err_and(|error| error.code == TOO_COMPLEX))
 }
 
 impl SqlEngine {
-    /// `memory_bytes` is what all statements may hold together.
+    /// Creates the engine. `memory_bytes` limits the memory of all statements together.
     pub fn new(memory_bytes: usize) -> Result<Self> {
         Ok(Self {
             memory: Arc::new(run::Memory::new(memory_bytes)?),
@@ -57,8 +56,8 @@ impl SqlEngine {
 impl Engine for SqlEngine {
     fn check_syntax(&self, statement: &str) -> Result {
         let parse = |depth| syntax::parse_statement(statement, depth).map(drop);
-        match if_small(statement, parse).unwrap_or_else(|| worker::on_large_stack(|| parse(SQL_DEPTH_MAX))) {
-            // What is refused is refused in its turn.
+        match try_inline(statement, parse).unwrap_or_else(|| worker::on_large_stack(|| parse(SQL_DEPTH_MAX))) {
+            // Errors other than syntax errors are reported when the statement's turn comes.
             Err(error) if error.code != "42601" => Ok(()),
             outcome => outcome,
         }
@@ -75,8 +74,8 @@ impl Engine for SqlEngine {
                 Arc::new(prepared::PreparedQuery::new(self.clone(), statement, compiled))
             }
             compiled::Outcome::Explained(explanation) => Arc::new(explanation),
-            compiled::Outcome::Definition(written) => {
-                Arc::new(definition::PreparedDefinition::new(self.clone(), written))
+            compiled::Outcome::Definition(parsed) => {
+                Arc::new(definition::PreparedDefinition::new(self.clone(), parsed))
             }
         })
     }

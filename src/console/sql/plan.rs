@@ -1,8 +1,8 @@
-//! What a query does, as a tree of operators. Each hands on the columns of its inputs, and adds its own.
+//! Query plans: trees of operators. Each operator passes on the columns of its inputs, and adds its own.
 
 use super::catalog::Origin;
-use super::expr::{Column, Expr, Ids};
-use super::functions::{Fold, Overload, Rank};
+use super::expr::{Column, Expr, ColumnIds};
+use super::functions::{AggregateKind, Overload, WindowFunction};
 use super::syntax::{Frame, JoinKind};
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use std::sync::Arc;
 pub struct Plan {
     pub node: Node,
     pub inputs: Vec<Arc<Plan>>,
-    /// All that it has; once it is optimised, those that are needed.
+    /// All output columns; after optimization, only those that are needed.
     pub columns: Vec<Column>,
 }
 
@@ -20,38 +20,38 @@ pub enum Node {
     Scan(Scan),
     Filter(Vec<Expr>),
     Map(Vec<(Column, Expr)>),
-    /// The rows of functions, side by side, for each row; and their numbers.
+    /// For each input row, the rows of set-returning functions side by side, with an optional ordinality column.
     Expand(Vec<SetCall>, Option<Column>),
     Join(Join),
-    /// The first row of each key, in the order of the input, with aggregates.
+    /// The first row for each key, in input order, with the group's aggregates.
     Group(Vec<Expr>, Vec<(Column, Aggregate)>),
-    /// Of an input that is sorted for it.
+    /// A window function, over an input that is already sorted for it.
     Window(Box<Window>),
     Sort(Vec<SortKey>),
     /// The limit and the offset.
     Limit([Expr; 2]),
-    /// Of inputs with the same columns.
+    /// The concatenation of inputs that have the same columns.
     Union,
-    /// The first input, then the second for as long as it finds rows. With keys, each row once.
+    /// Runs the first input, then repeats the second until it returns no rows. With `keys`, duplicate rows are removed.
     Recursive {
         work: u32,
         columns: Vec<Column>,
         keys: Option<Vec<Expr>>,
     },
-    /// What the last round of a [`Node::Recursive`] has found.
-    Work(u32, Vec<Column>),
-    /// Reads its input once in a statement, and answers the rows whose first keys equal the second.
+    /// The work table: the rows from the previous iteration of a [`Node::Recursive`].
+    WorkTable(u32, Vec<Column>),
+    /// Materializes its input once per statement, and returns the rows for which the first key of each pair equals the second.
     Index(Vec<[Expr; 2]>),
 }
 
 #[derive(Clone)]
 pub struct Scan {
     pub origin: Origin,
-    /// All of the table's.
+    /// All of the table's columns.
     pub columns: Vec<Column>,
-    /// What a change names the row by.
+    /// The column by which a write identifies the row.
     pub row_key: Option<Column>,
-    /// The values of the key, where only its row is wanted.
+    /// The key's values, if only the row with that key is needed.
     pub key: Option<Vec<Expr>>,
 }
 
@@ -59,10 +59,10 @@ pub struct Scan {
 pub struct Join {
     /// Never `Right`.
     pub kind: JoinKind,
-    /// Of the left and the right side.
+    /// The join keys, as pairs for the left and right side.
     pub keys: Vec<[Expr; 2]>,
     pub conditions: Vec<Expr>,
-    /// Whether the right side reads the left one's row.
+    /// Whether the right side reads the left side's current row.
     pub is_lateral: bool,
 }
 
@@ -82,7 +82,7 @@ pub struct SortKey {
 
 #[derive(Clone, PartialEq)]
 pub struct Aggregate {
-    pub fold: Fold,
+    pub kind: AggregateKind,
     pub args: Vec<Expr>,
     pub is_distinct: bool,
     pub order: Vec<SortKey>,
@@ -92,8 +92,8 @@ pub struct Aggregate {
 #[derive(Clone)]
 pub struct Window {
     pub column: Column,
-    /// Without it, the call is an aggregate.
-    pub rank: Option<Rank>,
+    /// The window function, or `None` if the call is an aggregate.
+    pub function: Option<WindowFunction>,
     pub call: Aggregate,
     pub partition: Vec<Expr>,
     pub order: Vec<SortKey>,
@@ -107,8 +107,8 @@ impl SortKey {
 }
 
 impl Aggregate {
-    pub fn of(fold: Fold, args: Vec<Expr>) -> Self {
-        Self { fold, args, is_distinct: false, order: Vec::new(), filter: None }
+    pub fn new(kind: AggregateKind, args: Vec<Expr>) -> Self {
+        Self { kind, args, is_distinct: false, order: Vec::new(), filter: None }
     }
 
     pub fn exprs(&self) -> impl Iterator<Item = &Expr> {
@@ -130,17 +130,17 @@ impl Node {
             Self::Sort(keys) => keys.iter().map(|order| &order.key).collect(),
             Self::Limit(bounds) => bounds.iter().collect(),
             Self::Index(keys) => keys.iter().flatten().collect(),
-            Self::Union | Self::Work(..) => Vec::new(),
+            Self::Union | Self::WorkTable(..) => Vec::new(),
         }
     }
 
-    /// The columns that it adds.
+    /// Returns the columns that this node adds.
     pub fn defined(&self) -> Vec<Column> {
         match self {
-            Self::Values(columns, _) | Self::Work(_, columns) => columns.clone(),
+            Self::Values(columns, _) | Self::WorkTable(_, columns) => columns.clone(),
             Self::Scan(scan) => scan.columns.iter().copied().chain(scan.row_key).collect(),
             Self::Map(columns) => columns.iter().map(|(column, _)| *column).collect(),
-            Self::Expand(calls, number) => calls.iter().flat_map(|call| &call.columns).chain(number).copied().collect(),
+            Self::Expand(calls, ordinality) => calls.iter().flat_map(|call| &call.columns).chain(ordinality).copied().collect(),
             Self::Group(_, aggregates) => aggregates.iter().map(|(column, _)| *column).collect(),
             Self::Window(window) => vec![window.column],
             _ => Vec::new(),
@@ -179,7 +179,7 @@ impl Plan {
     }
 
     pub fn join(self, kind: JoinKind, right: Self, conditions: Vec<Expr>) -> Self {
-        let is_lateral = right.free().iter().any(|id| self.has(*id));
+        let is_lateral = right.outer_refs().iter().any(|id| self.has(*id));
         Self::new(Node::Join(Join { kind, keys: Vec::new(), conditions, is_lateral }), vec![self, right])
     }
 
@@ -193,21 +193,21 @@ impl Plan {
         self.columns.iter().any(|column| column.id == id)
     }
 
-    /// What it reads from outside: it may answer differently whenever that changes.
-    pub fn free(&self) -> Ids {
-        let (mut read, mut defined) = (Ids::new(), Ids::new());
-        self.survey(&mut read, &mut defined);
+    /// Returns the outer columns and work tables that the plan reads. Its result may change whenever they do.
+    pub fn outer_refs(&self) -> ColumnIds {
+        let (mut read, mut defined) = (ColumnIds::new(), ColumnIds::new());
+        self.collect_columns(&mut read, &mut defined);
         &read - &defined
     }
 
-    fn survey(&self, read: &mut Ids, defined: &mut Ids) {
+    fn collect_columns(&self, read: &mut ColumnIds, defined: &mut ColumnIds) {
         self.node.exprs().into_iter().for_each(|expr| expr.add_reads(read));
         defined.extend(self.node.defined().iter().map(|column| column.id));
         match self.node {
-            Node::Work(work, _) => _ = read.insert(work),
+            Node::WorkTable(work, _) => _ = read.insert(work),
             Node::Recursive { work, .. } => _ = defined.insert(work),
             _ => {}
         }
-        self.inputs.iter().for_each(|input| input.survey(read, defined));
+        self.inputs.iter().for_each(|input| input.collect_columns(read, defined));
     }
 }

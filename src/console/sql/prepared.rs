@@ -1,7 +1,7 @@
-//! Runs a query or a write, and hands its rows to the session.
+//! Runs a query or a write, and returns its rows to the session.
 
 use super::SqlEngine;
-use super::compiled::{Compiled, Outcome, Point};
+use super::compiled::{Compiled, Outcome, PointLookup};
 use super::errors::{fail, internal};
 use super::expr::{Expr, Op};
 use super::functions::Caller;
@@ -10,7 +10,7 @@ use super::types::text_form::utf8;
 use super::types::{Type, Value};
 use super::worker::{Worker, ended_early};
 use crate::console::database::{Transaction, Values};
-use crate::console::engine::{Access, Answer, Context, Description, Prepared};
+use crate::console::engine::{Access, QueryResult, Context, Description, Prepared};
 use crate::console::error::{Result, SqlError};
 use crate::limits::{SQL_CHUNK_ROWS, SQL_VALUE_BYTES_MAX};
 use async_trait::async_trait;
@@ -27,8 +27,8 @@ pub struct PreparedQuery {
     compiled: Mutex<Arc<Compiled>>,
 }
 
-/// All that a statement's thread needs.
-struct Run {
+/// Everything that a statement's worker thread needs.
+struct Invocation {
     engine: SqlEngine,
     compiled: Arc<Compiled>,
     parameters: Vec<Option<Bytes>>,
@@ -36,11 +36,11 @@ struct Run {
     transaction: Option<Arc<dyn Transaction>>,
 }
 
-fn answer(rows: Vec<Values>, tag: Option<String>) -> Answer {
-    Answer { rows: futures::stream::iter((!rows.is_empty()).then_some(Ok(rows))).boxed(), tag, notices: Vec::new() }
+fn result_from_rows(rows: Vec<Values>, tag: Option<String>) -> QueryResult {
+    QueryResult { rows: futures::stream::iter((!rows.is_empty()).then_some(Ok(rows))).boxed(), tag, notices: Vec::new() }
 }
 
-fn values_of(texts: &[Option<Bytes>], compiled: &Compiled) -> Result<Vec<Value>> {
+fn parse_parameters(texts: &[Option<Bytes>], compiled: &Compiled) -> Result<Vec<Value>> {
     let types = &compiled.description.parameters;
     if texts.len() < types.len() {
         return fail("42P02", format!("there is no parameter ${}", types.len()));
@@ -67,8 +67,8 @@ impl PreparedQuery {
         }
     }
 
-    /// Tables come, go and change between two runs.
-    async fn current(&self, context: &Arc<dyn Context>) -> Result<Arc<Compiled>> {
+    /// Returns an up-to-date plan. It is recompiled if tables were created, dropped or changed since the last run.
+    async fn current_plan(&self, context: &Arc<dyn Context>) -> Result<Arc<Compiled>> {
         let compiled = self.compiled.lock().clone();
         if compiled.is_current(&**context) {
             return Ok(compiled);
@@ -89,31 +89,31 @@ impl Prepared for PreparedQuery {
         &self.description
     }
 
-    async fn execute(&self, parameters: &[Option<Bytes>], context: &Arc<dyn Context>) -> Result<Answer> {
-        let compiled = self.current(context).await?;
+    async fn execute(&self, parameters: &[Option<Bytes>], context: &Arc<dyn Context>) -> Result<QueryResult> {
+        let compiled = self.current_plan(context).await?;
         if compiled.reads_tables() {
-            context.may_read()?;
+            context.check_read_privilege()?;
         }
         let transaction = (self.description.access != Access::Constant).then(|| context.transaction()).transpose()?;
-        if let (Some(point), Some(transaction)) = (&compiled.point, &transaction) {
-            return look_up(point, &values_of(parameters, &compiled)?, &**transaction).await;
+        if let (Some(point), Some(transaction)) = (&compiled.point_lookup, &transaction) {
+            return look_up(point, &parse_parameters(parameters, &compiled)?, &**transaction).await;
         }
-        let run = Run {
+        let invocation = Invocation {
             engine: self.engine.clone(),
             compiled,
             parameters: parameters.to_vec(),
             context: context.clone(),
             transaction,
         };
-        if run.compiled.change.is_none() {
-            return run.query().await;
+        if invocation.compiled.change.is_none() {
+            return invocation.query().await;
         }
-        let (tag, rows) = self.engine.workers.run(move |worker| run.write(worker)).await?;
-        Ok(answer(rows, Some(tag)))
+        let (tag, rows) = self.engine.workers.run(move |worker| invocation.write(worker)).await?;
+        Ok(result_from_rows(rows, Some(tag)))
     }
 }
 
-async fn look_up(point: &Point, parameters: &[Value], transaction: &dyn Transaction) -> Result<Answer> {
+async fn look_up(point: &PointLookup, parameters: &[Value], transaction: &dyn Transaction) -> Result<QueryResult> {
     let value = |expr: &Expr| match &expr.op {
         Op::Parameter(index) => parameters[*index].clone(),
         Op::Constant(value) => value.clone(),
@@ -123,13 +123,13 @@ async fn look_up(point: &Point, parameters: &[Value], transaction: &dyn Transact
         Some(key) => transaction.get(&point.table, &key).await?,
         None => None,
     };
-    let picked = row.iter().map(|(_, row)| point.picked.iter().map(|at| row.get(*at).cloned().flatten()).collect());
-    Ok(answer(picked.collect(), None))
+    let projected = row.iter().map(|(_, row)| point.projection.iter().map(|column| row.get(*column).cloned().flatten()).collect());
+    Ok(result_from_rows(projected.collect(), None))
 }
 
-impl Run {
+impl Invocation {
     fn begin(self, worker: Arc<Worker>) -> Result<(Env, Arc<Compiled>)> {
-        let parameters = values_of(&self.parameters, &self.compiled)?;
+        let parameters = parse_parameters(&self.parameters, &self.compiled)?;
         let env = Env::new(
             Caller::new(self.context.clone(), worker.clone(), self.engine.sequences),
             parameters,
@@ -141,8 +141,8 @@ impl Run {
                     .value(time)?
                     .text()
                     .parse()
-                    .map_err(|how| SqlError::new("22007", "AS OF names no time").with_hint(how))?;
-                Some(worker.ask(async { self.context.database()?.begin(at) })?)
+                    .map_err(|hint| SqlError::new("22007", "AS OF names no time").with_hint(hint))?;
+                Some(worker.block_on_runtime(async { self.context.database()?.begin(at) })?)
             }
             _ => self.transaction,
         };
@@ -158,32 +158,32 @@ impl Run {
         run::write(&env, &compiled.plan, change, &compiled.outputs)
     }
 
-    /// Waits for the first rows. As in PostgreSQL, an error comes among them, unless the query only computes constants.
-    async fn query(self) -> Result<Answer> {
+    /// Starts the query and waits for its first rows. As in PostgreSQL, an error is delivered in the row stream, unless the query only computes constants.
+    async fn query(self) -> Result<QueryResult> {
         let is_folded = self.compiled.plan.has_only_constants();
-        // `None` ends the rows: a thread that dies must not look like one that is done.
+        // `None` marks the end of the rows, so that a thread that dies is not mistaken for one that has finished.
         let (sender, mut batches) = mpsc::channel::<Result<Option<Vec<Values>>>>(1);
-        let leash = self.engine.workers.clone().start(move |worker| {
+        let guard = self.engine.workers.clone().start(move |worker| {
             let end = self.send_rows(worker, &|rows| sender.blocking_send(Ok(Some(rows))).is_ok());
             _ = sender.blocking_send(end.map(|()| None));
         })?;
         let first = match batches.recv().await.ok_or_else(ended_early)?.transpose() {
-            None => return Ok(answer(Vec::new(), None)),
+            None => return Ok(result_from_rows(Vec::new(), None)),
             Some(Err(error)) if is_folded => return Err(error),
             Some(first) => first,
         };
-        let rest = futures::stream::try_unfold((batches, leash), async |(mut batches, leash)| {
+        let rest = futures::stream::try_unfold((batches, guard), async |(mut batches, leash)| {
             Ok(batches.recv().await.ok_or_else(ended_early)??.map(|rows| (rows, (batches, leash))))
         });
-        Ok(Answer { rows: futures::stream::iter([first]).chain(rest).boxed(), tag: None, notices: Vec::new() })
+        Ok(QueryResult { rows: futures::stream::iter([first]).chain(rest).boxed(), tag: None, notices: Vec::new() })
     }
 
     fn send_rows(self, worker: Arc<Worker>, send: &dyn Fn(Vec<Values>) -> bool) -> Result {
         let (env, compiled) = self.begin(worker)?;
         let columns: Vec<_> = compiled.outputs.iter().filter_map(Expr::column).collect();
         for chunk in env.run(&compiled.plan)? {
-            for piece in chunk?.pieces(SQL_CHUNK_ROWS) {
-                if !send(piece.print(&columns)?) {
+            for slice in chunk?.slices(SQL_CHUNK_ROWS) {
+                if !send(slice.print(&columns)?) {
                     return Ok(());
                 }
             }

@@ -1,7 +1,6 @@
-//! The threads that statements run on: one each, outside of the daemon's runtime, with a stack for the deepest statement.
+//! Worker threads for statements: one per statement, outside the daemon's runtime, with a stack large enough for the deepest statement.
 //!
-//! A thread's priority cannot be lowered without `unsafe`, and would not reach the threads that read tablets for it. So a long
-//! statement makes way itself: it rests whenever the kernel says that it had to queue for a processor.
+//! A thread's priority cannot be lowered without `unsafe`, and would not affect the threads that read tablets for it. So a long statement throttles itself: it pauses whenever the kernel reports that it had to wait for a CPU.
 
 use super::errors::{fail, internal};
 use crate::console::error::{Result, SqlError};
@@ -17,25 +16,25 @@ use tokio::sync::{Semaphore, oneshot};
 
 pub struct Workers(Arc<Semaphore>);
 
-/// A statement's view of its thread.
+/// A statement's handle to its worker thread.
 pub struct Worker {
-    is_ended: AtomicBool,
+    is_canceled: AtomicBool,
     runtime: Handle,
-    pace: Mutex<Pace>,
+    throttle: Mutex<Throttle>,
 }
 
-struct Pace {
-    next_look: Instant,
-    /// What [`processor_times`] was at the last look.
+struct Throttle {
+    next_check: Instant,
+    /// The result of [`cpu_times`] at the last check.
     times: Option<[u64; 2]>,
 }
 
-/// Ends its statement when it is dropped.
-pub struct Leash(Arc<Worker>, Thread);
+/// Cancels its statement when dropped.
+pub struct CancelGuard(Arc<Worker>, Thread);
 
-impl Drop for Leash {
+impl Drop for CancelGuard {
     fn drop(&mut self) {
-        self.0.is_ended.store(true, Ordering::Release);
+        self.0.is_canceled.store(true, Ordering::Release);
         self.1.unpark();
     }
 }
@@ -53,7 +52,7 @@ pub fn ended_early() -> SqlError {
     internal("its thread ended early")
 }
 
-/// For what needs the stack and cannot wait asynchronously.
+/// Runs `work` on a thread with a large stack and blocks until it finishes, for callers that cannot wait asynchronously.
 pub fn on_large_stack<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     thread::scope(|scope| builder().spawn_scoped(scope, work).map_err(no_thread)?.join().map_err(|_| ended_early())?)
 }
@@ -63,18 +62,18 @@ impl Workers {
         Self(Arc::new(Semaphore::new(SQL_THREADS_MAX)))
     }
 
-    pub fn start(&self, work: impl FnOnce(Arc<Worker>) + Send + 'static) -> Result<Leash> {
-        let place = self.0.clone().try_acquire_owned();
-        let place = place.map_err(|_| no_thread(format_args!("{SQL_THREADS_MAX} are running")))?;
-        let pace = Mutex::new(Pace { next_look: Instant::now() + Duration::from_millis(SQL_UNPACED_MS), times: None });
+    pub fn start(&self, work: impl FnOnce(Arc<Worker>) + Send + 'static) -> Result<CancelGuard> {
+        let permit = self.0.clone().try_acquire_owned();
+        let permit = permit.map_err(|_| no_thread(format_args!("{SQL_THREADS_MAX} are running")))?;
+        let throttle = Mutex::new(Throttle { next_check: Instant::now() + Duration::from_millis(SQL_UNPACED_MS), times: None });
         let runtime = Handle::try_current().map_err(internal)?;
-        let worker = Arc::new(Worker { is_ended: AtomicBool::new(false), runtime, pace });
-        let own = worker.clone();
+        let worker = Arc::new(Worker { is_canceled: AtomicBool::new(false), runtime, throttle });
+        let thread_worker = worker.clone();
         let thread = builder().spawn(move || {
-            work(own);
-            drop(place);
+            work(thread_worker);
+            drop(permit);
         });
-        Ok(Leash(worker, thread.map_err(no_thread)?.thread().clone()))
+        Ok(CancelGuard(worker, thread.map_err(no_thread)?.thread().clone()))
     }
 
     pub async fn run<T: Send + 'static>(
@@ -82,21 +81,21 @@ impl Workers {
         work: impl FnOnce(Arc<Worker>) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let (sender, outcome) = oneshot::channel();
-        let _leash = self.start(move |worker| _ = sender.send(work(worker)))?;
+        let _guard = self.start(move |worker| _ = sender.send(work(worker)))?;
         outcome.await.map_err(|_| ended_early())?
     }
 }
 
-/// Nanoseconds that this thread has run, and has queued to run. Only Linux tells.
-fn processor_times() -> Option<[u64; 2]> {
+/// Returns the nanoseconds that this thread has spent running and waiting for a CPU. Available only on Linux.
+fn cpu_times() -> Option<[u64; 2]> {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;
     let mut numbers = text.split(' ').map_while(|number| number.parse().ok());
     Some([numbers.next()?, numbers.next()?])
 }
 
-struct Bell(AtomicBool, Thread);
+struct Unparker(AtomicBool, Thread);
 
-impl Wake for Bell {
+impl Wake for Unparker {
     fn wake(self: Arc<Self>) {
         self.0.store(true, Ordering::Release);
         self.1.unpark();
@@ -105,50 +104,50 @@ impl Wake for Bell {
 
 impl Worker {
     fn check(&self) -> Result {
-        if self.is_ended.load(Ordering::Acquire) { fail("57014", "the statement was cancelled") } else { Ok(()) }
+        if self.is_canceled.load(Ordering::Acquire) { fail("57014", "the statement was cancelled") } else { Ok(()) }
     }
 
-    /// Every loop that may take long calls this: here the statement ends, or rests.
+    /// Fails if the statement was canceled, and pauses if CPUs are contended. Every loop that may run long calls this.
     pub fn tick(&self) -> Result {
-        let mut pace = self.pace.lock();
-        if Instant::now() >= pace.next_look {
-            let before = std::mem::replace(&mut pace.times, processor_times());
-            if let (Some(before), Some(now)) = (before, pace.times)
+        let mut throttle = self.throttle.lock();
+        if Instant::now() >= throttle.next_check {
+            let before = std::mem::replace(&mut throttle.times, cpu_times());
+            if let (Some(before), Some(now)) = (before, throttle.times)
                 && now[1].saturating_sub(before[1]) * 10 > now[0].saturating_sub(before[0])
             {
-                self.rest();
+                self.pause();
             }
-            pace.next_look = Instant::now() + Duration::from_millis(SQL_SLICE_MS);
+            throttle.next_check = Instant::now() + Duration::from_millis(SQL_SLICE_MS);
         }
         self.check()
     }
 
-    fn rest(&self) {
+    fn pause(&self) {
         let end = Instant::now() + Duration::from_millis(SQL_REST_MS);
-        while let (Some(left), Ok(())) = (end.checked_duration_since(Instant::now()), self.check()) {
-            thread::park_timeout(left);
+        while let (Some(remaining), Ok(())) = (end.checked_duration_since(Instant::now()), self.check()) {
+            thread::park_timeout(remaining);
         }
     }
 
-    /// Waits for an operator of DataFusion's, which thus finds no runtime to start tasks on. Such waits may be nested.
-    pub fn wait<T>(&self, future: impl Future<Output = T>) -> Result<T> {
-        let bell = Arc::new(Bell(AtomicBool::new(false), thread::current()));
-        let (waker, mut future) = (Waker::from(bell.clone()), std::pin::pin!(future));
+    /// Blocks on a DataFusion operator's future without entering the runtime, so that the operator cannot spawn tasks. Calls may be nested.
+    pub fn block_on<T>(&self, future: impl Future<Output = T>) -> Result<T> {
+        let unparker = Arc::new(Unparker(AtomicBool::new(false), thread::current()));
+        let (waker, mut future) = (Waker::from(unparker.clone()), std::pin::pin!(future));
         loop {
             self.check()?;
             if let Poll::Ready(outcome) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
                 return Ok(outcome);
             }
-            while !bell.0.swap(false, Ordering::Acquire) {
+            while !unparker.0.swap(false, Ordering::Acquire) {
                 self.check()?;
                 thread::park();
             }
         }
     }
 
-    /// Waits for a call on the daemon, which may use its runtime.
-    pub fn ask<T>(&self, future: impl Future<Output = Result<T>>) -> Result<T> {
+    /// Blocks on a call to the daemon, which may use the daemon's runtime.
+    pub fn block_on_runtime<T>(&self, future: impl Future<Output = Result<T>>) -> Result<T> {
         let _entered = self.runtime.enter();
-        self.wait(future)?
+        self.block_on(future)?
     }
 }

@@ -1,47 +1,47 @@
-//! SQL's tokens.
+//! The SQL lexer.
 
 use crate::console::error::{Result, SqlError};
 use std::ops::RangeInclusive;
 
-/// Characters of an operator, as in PostgreSQL.
+/// The maximum length of an operator, as in PostgreSQL.
 const OPERATOR_MAX: usize = 63;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Class {
-    /// A keyword, or a name without quotes.
+    /// A keyword or an unquoted identifier.
     Word,
-    /// A name in double quotes.
+    /// A double-quoted identifier.
     Quoted,
-    /// A string in any of its spellings.
+    /// A string literal, in any of its syntaxes.
     Text,
     Number,
     /// `$1`.
     Parameter,
     Operator,
     /// `::`, or any other character.
-    Sign,
+    Punctuation,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub struct Token<'a> {
     pub class: Class,
-    /// As it is written.
+    /// The token's source text.
     pub raw: &'a str,
-    /// Its first byte.
-    pub at: usize,
+    /// The byte offset of its start.
+    pub start: usize,
 }
 
 impl Token<'_> {
-    /// Whether it is this keyword or sign.
+    /// Returns whether the token is this keyword, operator or punctuation.
     pub fn is(&self, word: &str) -> bool {
-        matches!(self.class, Class::Word | Class::Operator | Class::Sign) && self.raw.eq_ignore_ascii_case(word)
+        matches!(self.class, Class::Word | Class::Operator | Class::Punctuation) && self.raw.eq_ignore_ascii_case(word)
     }
 
     pub const fn end(&self) -> usize {
-        self.at + self.raw.len()
+        self.start + self.raw.len()
     }
 
-    /// What it stands for; `None` for a string whose escapes make no text.
+    /// Returns the decoded value, or `None` for a string whose escapes do not form valid text.
     pub fn value(&self) -> Option<String> {
         let within = |edge: usize| &self.raw[edge..self.raw.len() - edge];
         match (self.class, self.raw.as_bytes().first()) {
@@ -52,12 +52,12 @@ impl Token<'_> {
             (Class::Text, _) => unescaped(&self.raw[2..self.raw.len() - 1]),
             (Class::Parameter, _) => Some(self.raw[1..].to_owned()),
             (Class::Operator, _) if self.raw == "!=" => Some("<>".into()),
-            (Class::Number | Class::Operator | Class::Sign, _) => Some(self.raw.to_owned()),
+            (Class::Number | Class::Operator | Class::Punctuation, _) => Some(self.raw.to_owned()),
         }
     }
 }
 
-/// As much of a name as PostgreSQL keeps.
+/// Truncates an identifier to PostgreSQL's maximum length.
 #[must_use]
 pub fn truncated(name: &str) -> &str {
     &name[..name.floor_char_boundary(63)]
@@ -71,8 +71,8 @@ fn unescaped(text: &str) -> Option<String> {
             (b'\\' | b'\'', _) => match *rest.split_off_first()? {
                 b'x' => value.push(digits(&mut rest, 16, 1..=2).map_or(b'x', |byte| byte as u8)),
                 size @ (b'u' | b'U') => {
-                    let letter = digits(&mut rest, 16, if size == b'u' { 4..=4 } else { 8..=8 })?;
-                    value.extend(char::from_u32(letter)?.encode_utf8(&mut [0; 4]).bytes());
+                    let code_point = digits(&mut rest, 16, if size == b'u' { 4..=4 } else { 8..=8 })?;
+                    value.extend(char::from_u32(code_point)?.encode_utf8(&mut [0; 4]).bytes());
                 }
                 b'b' => value.push(0x08),
                 b'f' => value.push(0x0c),
@@ -87,36 +87,36 @@ fn unescaped(text: &str) -> Option<String> {
     String::from_utf8(value).ok().filter(|value| !value.contains('\0'))
 }
 
-/// Takes the digits of an escape.
+/// Consumes the digits of an escape sequence, and returns their value.
 pub fn digits(rest: &mut &[u8], radix: u32, count: RangeInclusive<usize>) -> Option<u32> {
     let digits = rest.iter().take(*count.end()).map_while(|digit| char::from(*digit).to_digit(radix));
     let (length, number) = digits.fold((0, 0), |(length, number), digit| (length + 1, number * radix + digit));
     rest.split_off(..length).filter(|_| count.contains(&length)).map(|_| number)
 }
 
-pub fn syntax_error(text: &str, at: usize, message: impl Into<String>) -> SqlError {
-    SqlError { position: Some(text[..at].chars().count() + 1), ..SqlError::new("42601", message) }
+pub fn syntax_error(text: &str, offset: usize, message: impl Into<String>) -> SqlError {
+    SqlError { position: Some(text[..offset].chars().count() + 1), ..SqlError::new("42601", message) }
 }
 
 pub struct Lexer<'a> {
     text: &'a str,
-    at: usize,
+    offset: usize,
 }
 
 impl<'a> Lexer<'a> {
     pub const fn new(text: &'a str) -> Self {
-        Self { text, at: 0 }
+        Self { text, offset: 0 }
     }
 
-    /// No token follows it.
+    /// Returns a syntax error, and skips to the end so that no token follows it.
     fn error(&mut self, message: &str) -> SqlError {
-        syntax_error(self.text, std::mem::replace(&mut self.at, self.text.len()), message)
+        syntax_error(self.text, std::mem::replace(&mut self.offset, self.text.len()), message)
     }
 
     fn skip_blanks(&mut self) -> Result {
         loop {
-            let rest = &self.text.as_bytes()[self.at..];
-            self.at += match rest {
+            let rest = &self.text.as_bytes()[self.offset..];
+            self.offset += match rest {
                 [blank, ..] if blank.is_ascii_whitespace() => 1,
                 [b'-', b'-', ..] => memchr::memchr2(b'\n', b'\r', rest).unwrap_or(rest.len()),
                 [b'/', b'*', ..] => comment(rest).ok_or_else(|| self.error("unterminated /* comment"))?,
@@ -127,7 +127,7 @@ impl<'a> Lexer<'a> {
 
     fn token(&mut self) -> Result<Option<Token<'a>>> {
         self.skip_blanks()?;
-        let rest = &self.text[self.at..];
+        let rest = &self.text[self.offset..];
         let bytes = rest.as_bytes();
         let run = |belongs: fn(u8) -> bool| Some(bytes.iter().take_while(|byte| belongs(**byte)).count());
         let (class, length) = match bytes {
@@ -137,12 +137,12 @@ impl<'a> Lexer<'a> {
             [b'"', ..] => (Class::Quoted, quoted(bytes, false)),
             [b'0'..=b'9', ..] | [b'.', b'0'..=b'9', ..] => (Class::Number, number(bytes)),
             [b'$', b'0'..=b'9', ..] => (Class::Parameter, Some(1 + digit_run(&bytes[1..]))),
-            [b':', b':', ..] => (Class::Sign, Some(2)),
+            [b':', b':', ..] => (Class::Punctuation, Some(2)),
             [first, ..] if is_operator(*first) => (Class::Operator, operator(bytes)),
             [first, ..] if is_letter(*first) => (Class::Word, run(|b| is_letter(b) || b.is_ascii_digit() || b == b'$')),
             _ => match dollar_tag(rest) {
                 Some(tag) => (Class::Text, rest[tag.len()..].find(tag).map(|body| body + 2 * tag.len())),
-                None => (Class::Sign, Some(1)),
+                None => (Class::Punctuation, Some(1)),
             },
         };
         let length = length.ok_or_else(|| {
@@ -153,8 +153,8 @@ impl<'a> Lexer<'a> {
                 _ => "unterminated quoted string",
             })
         })?;
-        let token = Token { class, raw: &rest[..length], at: self.at };
-        self.at += length;
+        let token = Token { class, raw: &rest[..length], start: self.offset };
+        self.offset += length;
         Ok(Some(token))
     }
 }
@@ -179,7 +179,7 @@ fn digit_run(bytes: &[u8]) -> usize {
     bytes.iter().take_while(|byte| byte.is_ascii_digit()).count()
 }
 
-/// The length of a number, unless a word follows it at once.
+/// Returns the length of a number, or `None` if a letter follows it directly.
 fn number(bytes: &[u8]) -> Option<usize> {
     let mut length = digit_run(bytes);
     if bytes.get(length) == Some(&b'.') {
@@ -194,10 +194,10 @@ fn number(bytes: &[u8]) -> Option<usize> {
     bytes.get(length).is_none_or(|next| !is_letter(*next)).then_some(length)
 }
 
-/// The length of an operator.
+/// Returns the length of an operator, or `None` if it is too long.
 fn operator(bytes: &[u8]) -> Option<usize> {
-    let goes_on = |at: &usize| is_operator(bytes[*at]) && !matches!(bytes[*at..], [b'-', b'-', ..] | [b'/', b'*', ..]);
-    let mut length = (0..bytes.len().min(OPERATOR_MAX + 1)).take_while(goes_on).count();
+    let continues = |at: &usize| is_operator(bytes[*at]) && !matches!(bytes[*at..], [b'-', b'-', ..] | [b'/', b'*', ..]);
+    let mut length = (0..bytes.len().min(OPERATOR_MAX + 1)).take_while(continues).count();
     if length > OPERATOR_MAX {
         return None;
     }
@@ -210,7 +210,7 @@ fn operator(bytes: &[u8]) -> Option<usize> {
     Some(length)
 }
 
-/// The length of what begins with a quote, up to its partner.
+/// Returns the length of a quoted token, including its closing quote.
 fn quoted(bytes: &[u8], has_escapes: bool) -> Option<usize> {
     let quote = *bytes.first()?;
     let mut at = 1;
@@ -223,7 +223,7 @@ fn quoted(bytes: &[u8], has_escapes: bool) -> Option<usize> {
     }
 }
 
-/// The length of a comment, with those in it.
+/// Returns the length of a block comment, including nested comments.
 fn comment(bytes: &[u8]) -> Option<usize> {
     let (mut at, mut depth) = (2, 1_usize);
     while depth > 0 {
@@ -236,7 +236,7 @@ fn comment(bytes: &[u8]) -> Option<usize> {
     Some(at)
 }
 
-/// `$$` or `$tag$` at the beginning.
+/// Returns the `$$` or `$tag$` at the start of the text.
 fn dollar_tag(text: &str) -> Option<&str> {
     let name = text.strip_prefix('$')?.as_bytes();
     let length = name.iter().take_while(|byte| is_letter(**byte) || byte.is_ascii_digit()).count();

@@ -1,4 +1,4 @@
-//! A client's string as statements. The session's own are read here; every other goes to the engine as it is written.
+//! Splits a client's query string into statements. Those that the session handles itself are parsed here; all others go to the engine verbatim.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -20,7 +20,7 @@ use std::time::Duration;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Statement {
     Empty,
-    /// The engine's.
+    /// A statement for the engine.
     Query(Query),
     Begin {
         tag: &'static str,
@@ -41,12 +41,12 @@ pub enum Statement {
         is_local: bool,
     },
     ResetAll,
-    /// A setting, or all.
+    /// Shows one setting, or all if `None`.
     Show(Option<String>),
     ShowView(&'static str),
     DiscardAll,
-    /// It drops what no session has here, and answers this tag.
-    Vacuous(&'static str),
+    /// A statement that drops something that sessions never have here. It only returns this command tag.
+    NoOp(&'static str),
     Prepare {
         name: String,
         types: Vec<String>,
@@ -56,14 +56,14 @@ pub enum Statement {
         name: String,
         arguments: Vec<Option<String>>,
     },
-    /// One, or all.
+    /// Deallocates one prepared statement, or all if `None`.
     Deallocate(Option<String>),
     Declare {
         name: String,
         inner: Box<Statement>,
     },
     Fetch(Fetch),
-    /// One, or all.
+    /// Closes one cursor, or all if `None`.
     Close(Option<String>),
     Copy {
         inner: Box<Statement>,
@@ -73,7 +73,7 @@ pub enum Statement {
     Subscribe(Subscribe),
     ExplainTransaction(String),
     Command(Command),
-    /// PostgreSQL has it. It is refused when its turn comes, as no syntax error is.
+    /// A valid PostgreSQL statement that the console does not support. Unlike a syntax error, it fails only when its turn comes.
     Unsupported(SqlError),
 }
 
@@ -81,15 +81,15 @@ pub enum Statement {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Query {
     pub text: String,
-    /// Characters of the client's string before it; `None` where the client did not write it.
-    pub before: Option<usize>,
+    /// The statement's offset in the client's query string, in characters, or `None` if it was generated.
+    pub offset: Option<usize>,
 }
 
 impl Query {
-    /// Makes an error's position one in the client's string.
+    /// Translates an error's position to one in the client's query string.
     #[must_use]
-    pub fn place(&self, error: SqlError) -> SqlError {
-        SqlError { position: error.position.zip(self.before).map(|(within, before)| before + within), ..error }
+    pub fn adjust_position(&self, error: SqlError) -> SqlError {
+        SqlError { position: error.position.zip(self.offset).map(|(within, offset)| offset + within), ..error }
     }
 }
 
@@ -106,9 +106,9 @@ pub struct TableName {
 pub struct Fetch {
     pub cursor: String,
     pub count: u64,
-    /// `MOVE`: the rows are only counted.
+    /// Whether this is a `MOVE`, which only counts the rows.
     pub is_move: bool,
-    /// How long a subscription's rows are waited for.
+    /// How long to wait for a subscription's rows.
     pub timeout: Option<Duration>,
 }
 
@@ -121,9 +121,9 @@ pub struct Subscribe {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CopyFrom {
-    /// As SQL writes it.
+    /// The table's name, as SQL text.
     pub table: String,
-    /// It selects the columns that are filled.
+    /// A query that selects the target columns.
     pub columns: Query,
     pub format: CopyFormat,
 }
@@ -137,12 +137,12 @@ pub enum CopyFormat {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Quoting {
     pub quote: u8,
-    /// Within quotes it stands before a quote, and before itself.
+    /// Inside a quoted value, this character precedes a literal quote or a literal occurrence of itself.
     pub escape: u8,
 }
 
 impl Quoting {
-    pub const USUAL: Self = Self { quote: b'"', escape: b'"' };
+    pub const DEFAULT: Self = Self { quote: b'"', escape: b'"' };
 
     #[must_use]
     pub const fn escapes(self, byte: u8) -> bool {
@@ -150,7 +150,7 @@ impl Quoting {
     }
 }
 
-/// What an operator asks of the daemon.
+/// An operator's command to the daemon.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Command {
     Retry,
@@ -160,7 +160,7 @@ pub enum Command {
 }
 
 impl Statement {
-    /// What the engine gets of it.
+    /// Returns the part of the statement that the engine runs.
     #[must_use]
     pub fn query(&self) -> Option<&Query> {
         match self {
@@ -170,19 +170,19 @@ impl Statement {
         }
     }
 
-    /// Whether a failed transaction takes it.
+    /// Returns whether the statement is allowed in a failed transaction.
     #[must_use]
-    pub const fn is_exit(&self) -> bool {
+    pub const fn is_transaction_exit(&self) -> bool {
         matches!(self, Self::Commit { .. } | Self::Rollback { .. } | Self::RollbackTo(_) | Self::Empty)
     }
 }
 
-/// The statements of a string, without the empty ones.
+/// Splits a query string into statements, omitting empty ones.
 ///
 /// # Errors
-/// A syntax error in one of the session's own, or a limit.
+/// Fails on a syntax error in a statement that the session handles itself, or if a limit is exceeded.
 pub fn parse(text: &str) -> Result<Vec<Statement>> {
-    let (mut statements, mut counted, mut before) = (Vec::new(), 0, 0);
+    let (mut statements, mut counted, mut offset) = (Vec::new(), 0, 0);
     let mut tokens = Lexer::new(text).peekable();
     while let Some(first) = tokens.next().transpose()? {
         if first.is(";") {
@@ -191,19 +191,19 @@ pub fn parse(text: &str) -> Result<Vec<Statement>> {
         let mut end = first.end();
         while let Some(token) = tokens.next_if(|token| !token.as_ref().is_ok_and(|token| token.is(";"))) {
             end = token?.end();
-            if end - first.at > CONSOLE_STATEMENT_BYTES_MAX {
+            if end - first.start > CONSOLE_STATEMENT_BYTES_MAX {
                 break;
             }
         }
-        within_limits(end - first.at, statements.len())?;
-        before += text[counted..first.at].chars().count();
-        counted = first.at;
-        statements.push(statement(first.raw, Query { text: text[first.at..end].into(), before: Some(before) })?);
+        check_limits(end - first.start, statements.len())?;
+        offset += text[counted..first.start].chars().count();
+        counted = first.start;
+        statements.push(statement(first.raw, Query { text: text[first.start..end].into(), offset: Some(offset) })?);
     }
     Ok(statements)
 }
 
-fn within_limits(bytes: usize, earlier: usize) -> Result {
+fn check_limits(bytes: usize, earlier: usize) -> Result {
     if bytes > CONSOLE_STATEMENT_BYTES_MAX {
         let message = format!("a statement is longer than {CONSOLE_STATEMENT_BYTES_MAX} bytes");
         return Err(
@@ -217,10 +217,10 @@ fn within_limits(bytes: usize, earlier: usize) -> Result {
     Ok(())
 }
 
-/// Reads what follows a statement's first word.
-type Reader = fn(&mut Parser<'_>) -> Result<Statement>;
+/// Parses the rest of a statement, after its leading keywords.
+type StatementParser = fn(&mut Parser<'_>) -> Result<Statement>;
 
-const READERS: &[(&str, Reader)] = &[
+const PARSERS: &[(&str, StatementParser)] = &[
     ("abort", session::rollback),
     ("begin", session::begin),
     ("close", rows::close),
@@ -247,15 +247,15 @@ const READERS: &[(&str, Reader)] = &[
     ("start transaction", session::start),
     ("subscribe", rows::subscribe),
     ("trim", operators::trim),
-    ("unlisten", |parser| parser.rest().map(|_| Statement::Vacuous("UNLISTEN"))),
+    ("unlisten", |parser| parser.rest().map(|_| Statement::NoOp("UNLISTEN"))),
 ];
 
 fn statement(first: &str, query: Query) -> Result<Statement> {
     let begins = |words: &str| words.split(' ').next().is_some_and(|word| word.eq_ignore_ascii_case(first));
-    let Some((words, read)) = READERS.iter().find(|(words, _)| begins(words)) else {
+    let Some((words, read)) = PARSERS.iter().find(|(words, _)| begins(words)) else {
         return Ok(Statement::Query(query));
     };
-    let mut parser = Parser::new(&query.text, query.before.unwrap_or_default())?;
+    let mut parser = Parser::new(&query.text, query.offset.unwrap_or_default())?;
     if !parser.eat(words) {
         return Ok(Statement::Query(query));
     }
@@ -266,18 +266,18 @@ fn statement(first: &str, query: Query) -> Result<Statement> {
     }
 }
 
-/// A statement within another: one that holds no third.
+/// Parses a statement that is nested in another. It cannot contain a further one.
 fn inner(query: Query) -> Result<Box<Statement>> {
     let first = Lexer::new(&query.text).next().transpose()?;
-    let own = ["subscribe", "show", "explain"].into_iter().find(|word| first.is_some_and(|first| first.is(word)));
-    statement(own.unwrap_or_default(), query).map(Box::new)
+    let keyword = ["subscribe", "show", "explain"].into_iter().find(|word| first.is_some_and(|first| first.is(word)));
+    statement(keyword.unwrap_or_default(), query).map(Box::new)
 }
 
 fn unsupported(what: &str, hint: &str) -> SqlError {
     SqlError::new("0A000", format!("{what} is not supported")).with_hint(hint)
 }
 
-/// A name as SQL must write it.
+/// Quotes an identifier if it is not a plain lowercase name.
 #[must_use]
 pub fn quoted(name: &str) -> String {
     let is_plain = name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'));

@@ -1,4 +1,4 @@
-//! The operators' statements.
+//! Parses the operator commands and `EXPLAIN TRANSACTION`.
 
 use super::lexer::Class;
 use super::parser::Parser;
@@ -20,7 +20,7 @@ fn transaction(parser: &mut Parser<'_>) -> Result<String> {
 
 pub fn recopy(parser: &mut Parser<'_>) -> Result<Statement> {
     let (mut server, mut table) = (None, None);
-    while parser.left() > 0 || (server.is_none() && table.is_none()) {
+    while parser.remaining() > 0 || (server.is_none() && table.is_none()) {
         match parser.eat_any(&["server", "stream", "table"]) {
             Some("table") if table.is_none() => table = Some(table_of(parser)?),
             Some("server" | "stream") if server.is_none() => {

@@ -1,4 +1,4 @@
-//! Reading one statement's tokens from left to right.
+//! A cursor that parses one statement's tokens from left to right.
 
 use super::lexer::{Class, Lexer, Token};
 use super::{Query, TableName};
@@ -6,38 +6,38 @@ use crate::console::error::{Result, SqlError};
 
 pub struct Parser<'a> {
     text: &'a str,
-    /// Characters of the client's string before `text`.
-    before: usize,
+    /// The offset of `text` in the client's query string, in characters.
+    offset: usize,
     tokens: Vec<Token<'a>>,
     next: usize,
 }
 
 impl<'a> Parser<'a> {
-    pub fn new(text: &'a str, before: usize) -> Result<Self> {
-        Ok(Self { text, before, tokens: Lexer::new(text).collect::<Result<_>>()?, next: 0 })
+    pub fn new(text: &'a str, offset: usize) -> Result<Self> {
+        Ok(Self { text, offset, tokens: Lexer::new(text).collect::<Result<_>>()?, next: 0 })
     }
 
     pub fn peek(&self) -> Option<Token<'a>> {
         self.tokens.get(self.next).copied()
     }
 
-    pub const fn left(&self) -> usize {
+    pub const fn remaining(&self) -> usize {
         self.tokens.len() - self.next
     }
 
-    /// Whether these keywords or signs come next, written with spaces between them.
-    pub fn sees(&self, words: &str) -> bool {
+    /// Returns whether these space-separated keywords or punctuation tokens come next.
+    pub fn is_at(&self, words: &str) -> bool {
         let mut tokens = self.tokens[self.next..].iter();
         words.split(' ').all(|word| tokens.next().is_some_and(|token| token.is(word)))
     }
 
-    /// Takes them if they do.
+    /// Consumes these tokens if they come next, and returns whether they did.
     pub fn eat(&mut self, words: &str) -> bool {
-        let sees = self.sees(words);
-        if sees {
+        let is_match = self.is_at(words);
+        if is_match {
             self.next += words.split(' ').count();
         }
-        sees
+        is_match
     }
 
     pub fn eat_any(&mut self, choices: &[&'static str]) -> Option<&'static str> {
@@ -49,22 +49,22 @@ impl<'a> Parser<'a> {
     }
 
     pub fn end(&self) -> Result {
-        if self.left() == 0 { Ok(()) } else { Err(self.unexpected()) }
+        if self.remaining() == 0 { Ok(()) } else { Err(self.unexpected()) }
     }
 
     pub fn unexpected(&self) -> SqlError {
         let (at, message) = match self.peek() {
-            Some(token) => (token.at, format!("syntax error at or near \"{:.64}\"", token.raw)),
+            Some(token) => (token.start, format!("syntax error at or near \"{:.64}\"", token.raw)),
             None => (self.text.len(), "syntax error at end of input".into()),
         };
         SqlError { position: Some(self.characters_before(at) + 1), ..SqlError::new("42601", message) }
     }
 
     fn characters_before(&self, at: usize) -> usize {
-        self.before + self.text[..at].chars().count()
+        self.offset + self.text[..at].chars().count()
     }
 
-    /// The value of a token of one of these classes.
+    /// Consumes a token of one of these classes, and returns its value.
     pub fn take(&mut self, classes: &[Class]) -> Result<String> {
         let token = self.peek().filter(|token| classes.contains(&token.class));
         let value = token.and_then(|token| token.value()).ok_or_else(|| self.unexpected())?;
@@ -85,7 +85,7 @@ impl<'a> Parser<'a> {
         })
     }
 
-    /// A word, a string or a number with its sign.
+    /// Parses a word, a string or an optionally signed number.
     pub fn value(&mut self) -> Result<String> {
         match self.eat_any(&["-", "+"]) {
             Some(sign) => Ok(format!("{}{}", sign.trim_start_matches('+'), self.take(&[Class::Number])?)),
@@ -93,7 +93,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Items with commas between them.
+    /// Parses a comma-separated list.
     pub fn list<T>(&mut self, mut item: impl FnMut(&mut Self) -> Result<T>) -> Result<Vec<T>> {
         let mut items = vec![item(self)?];
         while self.eat(",") {
@@ -102,7 +102,7 @@ impl<'a> Parser<'a> {
         Ok(items)
     }
 
-    /// The same in parentheses; none where none opens.
+    /// Parses a comma-separated list in parentheses. Returns an empty list if no parenthesis comes next.
     pub fn enclosed_list<T>(&mut self, item: impl FnMut(&mut Self) -> Result<T>) -> Result<Vec<T>> {
         if !self.eat("(") {
             return Ok(Vec::new());
@@ -112,21 +112,21 @@ impl<'a> Parser<'a> {
         Ok(items)
     }
 
-    /// `(name [=] value, name, …)`; a name alone is `true`.
+    /// Parses `(name [=] value, name, …)`. A name without a value means `true`.
     pub fn options(&mut self) -> Result<Vec<(String, String)>> {
         self.enclosed_list(|parser| {
             let name = parser.name()?;
-            let has_value = parser.eat("=") || !(parser.sees(",") || parser.sees(")"));
+            let has_value = parser.eat("=") || !(parser.is_at(",") || parser.is_at(")"));
             Ok((name, if has_value { parser.value()? } else { "true".into() }))
         })
     }
 
-    /// All that is left.
+    /// Consumes all remaining tokens, and returns them as a query.
     pub fn rest(&mut self) -> Result<Query> {
         self.up_to(self.tokens.len())
     }
 
-    /// What stands before the parenthesis that closes the one just taken; takes that, too.
+    /// After an opening parenthesis: consumes the tokens up to and including the matching closing one, and returns the enclosed query.
     pub fn enclosed(&mut self) -> Result<Query> {
         let mut depth = 1_usize;
         let length = self.tokens[self.next..].iter().position(|token| {
@@ -142,7 +142,7 @@ impl<'a> Parser<'a> {
         let tokens = &self.tokens[self.next..end];
         let (first, last) = tokens.first().zip(tokens.last()).ok_or_else(|| self.unexpected())?;
         let query =
-            Query { text: self.text[first.at..last.end()].into(), before: Some(self.characters_before(first.at)) };
+            Query { text: self.text[first.start..last.end()].into(), offset: Some(self.characters_before(first.start)) };
         self.next = end;
         Ok(query)
     }

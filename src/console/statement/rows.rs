@@ -1,4 +1,4 @@
-//! Statements that hand out rows in their own way: cursors, `COPY`, `SUBSCRIBE`.
+//! Parses the statements that deliver rows in a special way: cursors, `COPY` and `SUBSCRIBE`.
 
 use super::lexer::Class;
 use super::parser::Parser;
@@ -23,10 +23,10 @@ pub fn declare(parser: &mut Parser<'_>) -> Result<Statement> {
 
 pub fn fetch(parser: &mut Parser<'_>, is_move: bool) -> Result<Statement> {
     let others = ["prior", "first", "last", "absolute", "relative", "backward", "-"];
-    if parser.left() > 1 && parser.eat_any(&others).is_some() {
+    if parser.remaining() > 1 && parser.eat_any(&others).is_some() {
         return Err(unsupported("this direction", FORWARD));
     }
-    if parser.left() > 1 {
+    if parser.remaining() > 1 {
         parser.eat_any(&["forward", "next"]);
     }
     let count = match parser.take(&[Class::Number]) {
@@ -37,7 +37,7 @@ pub fn fetch(parser: &mut Parser<'_>, is_move: bool) -> Result<Statement> {
     parser.eat_any(&["from", "in"]);
     let mut fetch = Fetch { cursor: parser.name()?, count, is_move, timeout: None };
     for (name, value) in options(parser)? {
-        let timeout = read::span(&value).filter(|_| name == "timeout");
+        let timeout = read::duration(&value).filter(|_| name == "timeout");
         fetch.timeout = Some(timeout.ok_or_else(|| bad_option(&name, &value, "WITH (TIMEOUT = '1s')"))?);
     }
     Ok(Statement::Fetch(fetch))
@@ -48,38 +48,38 @@ pub fn close(parser: &mut Parser<'_>) -> Result<Statement> {
 }
 
 pub fn subscribe(parser: &mut Parser<'_>) -> Result<Statement> {
-    const ALL: &str = "SUBSCRIBE [TO] table [WITH (SNAPSHOT = false, PROGRESS)]";
+    const USAGE: &str = "SUBSCRIBE [TO] table [WITH (SNAPSHOT = false, PROGRESS)]";
     parser.eat("to");
-    if parser.sees("(") {
-        return Err(unsupported("SUBSCRIBE to a query", &format!("Write {ALL}.")));
+    if parser.is_at("(") {
+        return Err(unsupported("SUBSCRIBE to a query", &format!("Write {USAGE}.")));
     }
     let mut subscribe = Subscribe { table: parser.table_name()?, with_rows: true, with_progress: false };
     for (name, value) in options(parser)? {
         match (&*name, read::flag(&value)) {
             ("snapshot", Some(flag)) => subscribe.with_rows = flag,
             ("progress", Some(flag)) => subscribe.with_progress = flag,
-            _ => return Err(bad_option(&name, &value, ALL)),
+            _ => return Err(bad_option(&name, &value, USAGE)),
         }
     }
     match parser.eat_any(&["as of", "up to", "envelope", "within timestamp"]) {
-        Some(words) => Err(unsupported(&format!("SUBSCRIBE with {}", words.to_uppercase()), &format!("Write {ALL}."))),
+        Some(words) => Err(unsupported(&format!("SUBSCRIBE with {}", words.to_uppercase()), &format!("Write {USAGE}."))),
         None => Ok(Statement::Subscribe(subscribe)),
     }
 }
 
 fn options(parser: &mut Parser<'_>) -> Result<Vec<(String, String)>> {
-    if parser.eat("with") && !parser.sees("(") {
+    if parser.eat("with") && !parser.is_at("(") {
         return Err(parser.unexpected());
     }
     parser.options()
 }
 
-fn bad_option(name: &str, value: &str, known: &str) -> SqlError {
-    SqlError::new("22023", format!("invalid option {name} = {value:?}")).with_hint(format!("Write {known}."))
+fn bad_option(name: &str, value: &str, usage: &str) -> SqlError {
+    SqlError::new("22023", format!("invalid option {name} = {value:?}")).with_hint(format!("Write {usage}."))
 }
 
 pub fn copy(parser: &mut Parser<'_>) -> Result<Statement> {
-    let (query, table) = if parser.eat("(") { (parser.enclosed()?, None) } else { whole_table(parser)? };
+    let (query, table) = if parser.eat("(") { (parser.enclosed()?, None) } else { table_source(parser)? };
     if parser.eat("to stdout") {
         return Ok(Statement::Copy { inner: inner(query)?, format: copy_options(parser)? });
     }
@@ -95,7 +95,7 @@ pub fn copy(parser: &mut Parser<'_>) -> Result<Statement> {
 fn copy_options(parser: &mut Parser<'_>) -> Result<CopyFormat> {
     parser.eat("with");
     let mut options = parser.options()?;
-    // As it was written before there were options in parentheses.
+    // The legacy syntax, without parentheses.
     while let Some(word) = parser.eat_any(&["csv", "binary", "header", "delimiter", "null", "quote", "escape"]) {
         options.push(match word {
             "csv" | "binary" => ("format".into(), word.into()),
@@ -109,13 +109,13 @@ fn copy_options(parser: &mut Parser<'_>) -> Result<CopyFormat> {
     copy_format(&options)
 }
 
-/// The query of its columns, and its name.
-fn whole_table(parser: &mut Parser<'_>) -> Result<(Query, Option<String>)> {
+/// Parses a table and its optional column list. Returns a query that selects those columns, and the table's name.
+fn table_source(parser: &mut Parser<'_>) -> Result<(Query, Option<String>)> {
     let TableName { schema, name } = parser.table_name()?;
     let columns = parser.enclosed_list(|parser| parser.name().map(|name| quote(&name)))?;
     let columns = if columns.is_empty() { "*".into() } else { columns.join(", ") };
     let table = schema.map(|schema| quote(&schema) + ".").unwrap_or_default() + &quote(&name);
-    Ok((Query { text: format!("SELECT {columns} FROM {table}"), before: None }, Some(table)))
+    Ok((Query { text: format!("SELECT {columns} FROM {table}"), offset: None }, Some(table)))
 }
 
 fn copy_format(options: &[(String, String)]) -> Result<CopyFormat> {
@@ -129,7 +129,7 @@ fn copy_format(options: &[(String, String)]) -> Result<CopyFormat> {
             .map_or(Ok(CopyFormat::Binary), |(name, value)| Err(bad_option(name, value, "FORMAT binary alone")));
     }
     let (mut has_header, mut delimiter, mut null) = if is_csv { (false, b',', "") } else { (false, b'\t', "\\N") };
-    let (mut quote, mut escape) = (Quoting::USUAL.quote, None);
+    let (mut quote, mut escape) = (Quoting::DEFAULT.quote, None);
     for (name, value) in options {
         match (&**name, value.as_bytes(), read::flag(value)) {
             ("format", ..) if is_csv || format.as_deref() == Some("text") => {}

@@ -1,15 +1,15 @@
-//! Statements about the session: transactions, settings, prepared statements.
+//! Parses the statements that concern the session: transactions, settings and prepared statements.
 
 use super::lexer::Class;
 use super::parser::Parser;
 use super::{Assignment, Query, Statement, inner, quoted, unsupported};
 use crate::console::error::Result;
 
-/// What `SHOW` takes for a view of the schema `untorn`.
+/// The names that `SHOW` treats as views in the schema `untorn`.
 const VIEWS: [&str; 7] = ["streams", "transactions", "tablets", "log", "config", "commands", "tables"];
 
-/// Settings that SQL names by keywords.
-const SPELLED: [(&str, &str); 3] = [
+/// Settings that SQL names with keywords.
+const KEYWORD_SETTINGS: [(&str, &str); 3] = [
     ("time zone", "timezone"),
     ("session authorization", "session_authorization"),
     ("transaction isolation level", "transaction_isolation"),
@@ -28,7 +28,7 @@ fn modes(parser: &mut Parser<'_>, prefix: &str) -> Result<Vec<Assignment>> {
     const LEVELS: [&str; 5] =
         ["serializable", "strict serializable", "repeatable read", "read committed", "read uncommitted"];
     let mut modes = Vec::new();
-    while parser.left() > 0 {
+    while parser.remaining() > 0 {
         if !modes.is_empty() {
             parser.eat(",");
         }
@@ -49,19 +49,19 @@ fn modes(parser: &mut Parser<'_>, prefix: &str) -> Result<Vec<Assignment>> {
 }
 
 pub fn commit(parser: &mut Parser<'_>) -> Result<Statement> {
-    ending(parser).map(|is_chained| Statement::Commit { is_chained })
+    chain_clause(parser).map(|is_chained| Statement::Commit { is_chained })
 }
 
 pub fn rollback(parser: &mut Parser<'_>) -> Result<Statement> {
-    let is_chained = ending(parser)?;
+    let is_chained = chain_clause(parser)?;
     if !is_chained && parser.eat("to") {
         return savepoint_name(parser).map(Statement::RollbackTo);
     }
     Ok(Statement::Rollback { is_chained })
 }
 
-/// Whether the next transaction is to begin at once.
-fn ending(parser: &mut Parser<'_>) -> Result<bool> {
+/// Parses the rest of `COMMIT` or `ROLLBACK`, and returns whether it has `AND CHAIN`.
+fn chain_clause(parser: &mut Parser<'_>) -> Result<bool> {
     parser.eat_any(&["work", "transaction"]);
     match parser.eat_any(&["and no chain", "and chain", "prepared"]) {
         Some("prepared") => Err(unsupported("two-phase commit", "Use COMMIT or ROLLBACK.")),
@@ -78,7 +78,7 @@ pub fn release(parser: &mut Parser<'_>) -> Result<Statement> {
 }
 
 fn savepoint_name(parser: &mut Parser<'_>) -> Result<String> {
-    if parser.left() > 1 {
+    if parser.remaining() > 1 {
         parser.expect("savepoint")?;
     }
     parser.name()
@@ -89,7 +89,7 @@ pub fn set(parser: &mut Parser<'_>) -> Result<Statement> {
     if parser.eat("session characteristics as transaction") {
         return set(modes(parser, "default_")?, false);
     }
-    let is_local = !parser.sees("session authorization") && parser.eat_any(&["session", "local"]) == Some("local");
+    let is_local = !parser.is_at("session authorization") && parser.eat_any(&["session", "local"]) == Some("local");
     if parser.eat("transaction") {
         return set(modes(parser, "")?, true);
     }
@@ -113,7 +113,7 @@ pub fn set(parser: &mut Parser<'_>) -> Result<Statement> {
 }
 
 fn setting(parser: &mut Parser<'_>) -> Result<String> {
-    if let Some((_, name)) = SPELLED.iter().find(|(words, _)| parser.eat(words)) {
+    if let Some((_, name)) = KEYWORD_SETTINGS.iter().find(|(words, _)| parser.eat(words)) {
         return Ok((*name).to_owned());
     }
     let mut name = parser.name()?;
@@ -137,24 +137,24 @@ pub fn show(parser: &mut Parser<'_>) -> Result<Statement> {
     }
     let name = setting(parser)?;
     let Some(view) = VIEWS.into_iter().find(|view| *view == name) else { return Ok(Statement::Show(Some(name))) };
-    if !["where", "order by", "limit"].iter().any(|words| parser.sees(words)) {
+    if !["where", "order by", "limit"].iter().any(|words| parser.is_at(words)) {
         return Ok(Statement::ShowView(view));
     }
-    Ok(Statement::Query(Query { text: format!("SELECT * FROM untorn.{view} {}", parser.rest()?.text), before: None }))
+    Ok(Statement::Query(Query { text: format!("SELECT * FROM untorn.{view} {}", parser.rest()?.text), offset: None }))
 }
 
 pub fn discard(parser: &mut Parser<'_>) -> Result<Statement> {
     match parser.eat_any(&["all", "plans", "sequences", "temp", "temporary"]) {
         Some("all") => Ok(Statement::DiscardAll),
-        Some("plans") => Ok(Statement::Vacuous("DISCARD PLANS")),
-        Some("sequences") => Ok(Statement::Vacuous("DISCARD SEQUENCES")),
-        Some(_) => Ok(Statement::Vacuous("DISCARD TEMP")),
+        Some("plans") => Ok(Statement::NoOp("DISCARD PLANS")),
+        Some("sequences") => Ok(Statement::NoOp("DISCARD SEQUENCES")),
+        Some(_) => Ok(Statement::NoOp("DISCARD TEMP")),
         None => Err(parser.unexpected()),
     }
 }
 
 pub fn prepare(parser: &mut Parser<'_>) -> Result<Statement> {
-    if parser.left() == 2 && parser.eat("transaction") {
+    if parser.remaining() == 2 && parser.eat("transaction") {
         return Err(unsupported("two-phase commit", "Use COMMIT or ROLLBACK."));
     }
     let name = parser.name()?;
@@ -163,7 +163,7 @@ pub fn prepare(parser: &mut Parser<'_>) -> Result<Statement> {
     Ok(Statement::Prepare { name, types, inner: inner(parser.rest()?)? })
 }
 
-/// Without its modifier.
+/// Parses a type name, and discards its modifier.
 fn type_name(parser: &mut Parser<'_>) -> Result<String> {
     let mut words = vec![parser.name()?];
     loop {
@@ -189,7 +189,7 @@ pub fn execute(parser: &mut Parser<'_>) -> Result<Statement> {
 }
 
 pub fn deallocate(parser: &mut Parser<'_>) -> Result<Statement> {
-    if parser.left() > 1 {
+    if parser.remaining() > 1 {
         parser.expect("prepare")?;
     }
     Ok(Statement::Deallocate(if parser.eat("all") { None } else { Some(parser.name()?) }))

@@ -23,17 +23,17 @@ fn a_semicolon_ends_a_statement_only_outside_of_quotes_and_comments() {
     let statements = parse(&format!(" ;{};; -- ;", texts.join("; "))).unwrap();
     let queries: Vec<_> = statements.iter().filter_map(Statement::query).collect();
     assert_eq!(queries.iter().map(|query| &*query.text).collect::<Vec<_>>(), texts);
-    assert_eq!((queries[0].before, queries[1].before), (Some(2), Some(18)));
+    assert_eq!((queries[0].offset, queries[1].offset), (Some(2), Some(18)));
 }
 
 #[test]
-fn the_sessions_own_statements_are_read() {
+fn session_statements_are_parsed() {
     let table = TableName { schema: Some("S".into()), name: "t".into() };
     let subscribe = Statement::Subscribe(Subscribe { table, with_rows: false, with_progress: true });
     let timeout = Some(Duration::from_secs(1));
     let format =
-        CopyFormat::Lines { csv: Some(Quoting::USUAL), has_header: true, delimiter: b',', null: String::new() };
-    let select = Statement::Query(Query { text: r#"SELECT "a" FROM "t""#.into(), before: None });
+        CopyFormat::Lines { csv: Some(Quoting::DEFAULT), has_header: true, delimiter: b',', null: String::new() };
+    let select = Statement::Query(Query { text: r#"SELECT "a" FROM "t""#.into(), offset: None });
     let cases = [
         ("set TIME ZONE -3.5", set("timezone", "-3.5")),
         (r#"SET search_path TO "$user", Public, 'a b'"#, set("search_path", r#""$user", public, "a b""#)),
@@ -66,7 +66,7 @@ fn the_sessions_own_statements_are_read() {
 }
 
 #[test]
-fn errors_say_where() {
+fn errors_have_a_position() {
     let cases = [("SELECT 'é'; BEGIN NOW", 19), ("SELECT 'a", 8), ("/* /* */", 1), ("SET a", 6), ("SKIP x1", 6)];
     for (text, position) in cases {
         let error = parse(text).unwrap_err();

@@ -1,4 +1,4 @@
-//! The binary forms of PostgreSQL's protocol, to and from the text forms.
+//! Converts between the binary and text formats of the PostgreSQL wire protocol.
 
 use super::types::{self, Type};
 use super::{array, numeric, time, utf8};
@@ -7,8 +7,8 @@ use crate::console::error::{Result, SqlError};
 use crate::pg_text::{float, scalar};
 use std::net::IpAddr;
 
-/// From the text form, and back to it. `None` is a value that the type does not have.
-type Form = (fn(&str) -> Option<Vec<u8>>, fn(&[u8]) -> Option<String>);
+/// The conversions from text to binary, and back. They return `None` for a value that is not valid for the type.
+type Codec = (fn(&str) -> Option<Vec<u8>>, fn(&[u8]) -> Option<String>);
 
 macro_rules! number {
     ($of:ty, $text:expr) => {
@@ -19,8 +19,8 @@ macro_rules! number {
     };
 }
 
-fn form(of: &Type) -> Option<Form> {
-    Some(match *of {
+fn codec(ty: &Type) -> Option<Codec> {
+    Some(match *ty {
         Type::BOOL => (
             |text| ["f", "t"].iter().position(|word| *word == text).map(|flag| vec![flag as u8]),
             |bytes| <[u8; 1]>::try_from(bytes).ok().map(|[flag]| if flag == 0 { "f" } else { "t" }.into()),
@@ -52,8 +52,8 @@ fn form(of: &Type) -> Option<Form> {
         Type::DATE => (time::date_to_binary, time::date_to_text),
         Type::TIME => (time::time_to_binary, time::time_to_text),
         Type::TIMETZ => (time::timetz_to_binary, time::timetz_to_text),
-        Type::TIMESTAMP => (time::stamp_to_binary, |bytes| time::stamp_to_text(bytes, None)),
-        Type::TIMESTAMPTZ => (time::stamp_to_binary, |bytes| time::stamp_to_text(bytes, Some(0))),
+        Type::TIMESTAMP => (time::timestamp_to_binary, |bytes| time::timestamp_to_text(bytes, None)),
+        Type::TIMESTAMPTZ => (time::timestamp_to_binary, |bytes| time::timestamp_to_text(bytes, Some(0))),
         Type::INTERVAL => (time::interval_to_binary, time::interval_to_text),
         Type::INET => (|text| address_to_binary(text, false), address_to_text),
         Type::CIDR => (|text| address_to_binary(text, true), address_to_text),
@@ -62,37 +62,37 @@ fn form(of: &Type) -> Option<Form> {
     })
 }
 
-/// The type of this number.
+/// Returns the type with this OID.
 ///
 /// # Errors
-/// It has no binary form here.
-pub fn with_form(oid: u32) -> Result<Type> {
-    let of = Type::from_oid(oid);
-    let name = of.as_ref().map_or_else(|| oid.to_string(), |of| of.name().to_owned());
-    of.filter(|of| form(types::element(of).unwrap_or(of)).is_some()).ok_or_else(|| {
+/// Fails if the type has no binary format here.
+pub fn supported_type(oid: u32) -> Result<Type> {
+    let ty = Type::from_oid(oid);
+    let name = ty.as_ref().map_or_else(|| oid.to_string(), |of| of.name().to_owned());
+    ty.filter(|of| codec(types::element(of).unwrap_or(of)).is_some()).ok_or_else(|| {
         SqlError::new("0A000", format!("the type {name} has no binary format here"))
             .with_hint("Use the text format, or cast the value to text.")
     })
 }
 
 /// # Errors
-/// The text is not of this type.
-pub fn from_text(of: &Type, text: &str) -> Result<Vec<u8>> {
-    let bytes = match types::element(of) {
-        Some(element) => form(element).and_then(|(write, _)| array::to_binary(text, element.oid(), write)),
-        None => form(of).and_then(|(write, _)| write(text)),
+/// Fails if the text is not a valid value of this type.
+pub fn from_text(ty: &Type, text: &str) -> Result<Vec<u8>> {
+    let bytes = match types::element(ty) {
+        Some(element) => codec(element).and_then(|(write, _)| array::to_binary(text, element.oid(), write)),
+        None => codec(ty).and_then(|(write, _)| write(text)),
     };
-    bytes.ok_or_else(|| SqlError::new("22P02", format!("a value is not of its column's type, {}", of.name())))
+    bytes.ok_or_else(|| SqlError::new("22P02", format!("a value is not of its column's type, {}", ty.name())))
 }
 
 /// # Errors
-/// The bytes are not of this type.
-pub fn to_text(of: &Type, bytes: &[u8]) -> Result<String> {
-    let text = match types::element(of) {
-        Some(element) => form(element).and_then(|(_, read)| array::to_text(bytes, element.oid(), read)),
-        None => form(of).and_then(|(_, read)| read(bytes)),
+/// Fails if the bytes are not a valid value of this type.
+pub fn to_text(ty: &Type, bytes: &[u8]) -> Result<String> {
+    let text = match types::element(ty) {
+        Some(element) => codec(element).and_then(|(_, read)| array::to_text(bytes, element.oid(), read)),
+        None => codec(ty).and_then(|(_, read)| read(bytes)),
     };
-    text.ok_or_else(|| SqlError::new("22P03", format!("incorrect binary data format for type {}", of.name())))
+    text.ok_or_else(|| SqlError::new("22P03", format!("incorrect binary data format for type {}", ty.name())))
 }
 
 fn plain(bytes: &[u8]) -> Option<String> {

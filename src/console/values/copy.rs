@@ -1,4 +1,4 @@
-//! Rows as `COPY … TO STDOUT` writes them.
+//! Encodes rows for `COPY … TO STDOUT`.
 
 use crate::console::engine::Field;
 use crate::console::statement::{CopyFormat, Quoting};
@@ -6,21 +6,21 @@ use bytes::{BufMut, Bytes};
 
 pub(super) const SIGNATURE: &[u8] = b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0";
 
-/// Makes the messages of one `COPY`.
-pub struct Copier<'a> {
+/// Builds the messages of one `COPY`.
+pub struct CopyWriter<'a> {
     format: &'a CopyFormat,
-    /// Drivers expect it in one message with what follows it.
+    /// The binary signature, until it is sent. Drivers expect it in the same message as the data that follows it.
     signature: &'static [u8],
 }
 
-impl<'a> Copier<'a> {
+impl<'a> CopyWriter<'a> {
     #[must_use]
     pub fn new(format: &'a CopyFormat) -> Self {
         Self { format, signature: if *format == CopyFormat::Binary { SIGNATURE } else { &[] } }
     }
 
-    /// What comes before the rows, if anything.
-    pub fn head(&mut self, fields: &[Field]) -> Option<Vec<u8>> {
+    /// Returns the header line, if the format has one.
+    pub fn header(&mut self, fields: &[Field]) -> Option<Vec<u8>> {
         let names = fields.iter().map(|field| Some(field.name.clone().into()));
         matches!(self.format, CopyFormat::Lines { has_header: true, .. }).then(|| self.row(&names.collect::<Vec<_>>()))
     }
@@ -29,9 +29,9 @@ impl<'a> Copier<'a> {
         row(self.format, values, std::mem::take(&mut self.signature).into())
     }
 
-    /// What comes after them, if anything.
+    /// Returns the trailer, if the format has one.
     #[must_use]
-    pub fn foot(self) -> Option<Vec<u8>> {
+    pub fn trailer(self) -> Option<Vec<u8>> {
         (*self.format == CopyFormat::Binary).then(|| [self.signature, &[0xff, 0xff]].concat())
     }
 }
@@ -55,7 +55,7 @@ fn row(format: &CopyFormat, values: &[Option<Bytes>], mut line: Vec<u8>) -> Vec<
     line
 }
 
-/// The count of values, and each with its length: also the body of a DataRow.
+/// Writes the number of values, and each value with its length. This is also the body of a DataRow.
 pub fn tuple(values: &[Option<Bytes>], out: &mut impl BufMut) {
     out.put_u16(values.len() as u16);
     for value in values {

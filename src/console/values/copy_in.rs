@@ -1,4 +1,4 @@
-//! Rows as `COPY … FROM STDIN` brings them, in pieces of any size.
+//! Parses the rows of `COPY … FROM STDIN`, which arrive in fragments of any size.
 
 use super::copy::SIGNATURE;
 use crate::console::database::Values;
@@ -14,15 +14,15 @@ pub struct CopyReader<'a> {
     format: &'a CopyFormat,
     width: usize,
     buffer: BytesMut,
-    /// No line ends within so many bytes of it, and whether a quote is open there.
+    /// How many bytes of the buffer are known to contain no line ending, and whether a quote is open at that offset.
     searched: (usize, bool),
-    /// Lines or tuples so far, with the header.
+    /// The number of lines or tuples so far, including the header.
     lines: usize,
-    /// How the first line ended. So must all: else a stray one would split a row.
-    ending: Option<Bytes>,
-    has_all: bool,
-    /// The mark of the end has come: what follows does not count.
-    is_over: bool,
+    /// The line ending of the first line. All lines must use it; otherwise a stray line ending would split a row.
+    line_ending: Option<Bytes>,
+    is_eof: bool,
+    /// Whether the end-of-data marker has been read. Anything after it is ignored.
+    has_end_marker: bool,
 }
 
 impl<'a> CopyReader<'a> {
@@ -34,25 +34,25 @@ impl<'a> CopyReader<'a> {
             buffer: BytesMut::new(),
             searched: (0, false),
             lines: 0,
-            ending: None,
-            has_all: false,
-            is_over: false,
+            line_ending: None,
+            is_eof: false,
+            has_end_marker: false,
         }
     }
 
-    /// `None` is the end.
+    /// Appends input. `None` marks the end of the input.
     pub fn feed(&mut self, data: Option<&[u8]>) {
-        self.has_all = data.is_none();
-        self.buffer.extend_from_slice(data.filter(|_| !self.is_over).unwrap_or_default());
+        self.is_eof = data.is_none();
+        self.buffer.extend_from_slice(data.filter(|_| !self.has_end_marker).unwrap_or_default());
     }
 
-    /// The next row that has come whole.
+    /// Returns the next row, if it has arrived completely.
     ///
     /// # Errors
-    /// It is not of the format, or not as wide as the table.
+    /// Fails if the row is malformed, or has the wrong number of columns.
     pub fn row(&mut self) -> Result<Option<Values>> {
         let row = match self.format {
-            _ if self.is_over => return Ok(None),
+            _ if self.has_end_marker => return Ok(None),
             CopyFormat::Binary => self.tuple()?,
             CopyFormat::Lines { csv, has_header, delimiter, null } => {
                 let mut line = self.line(*csv)?;
@@ -65,8 +65,8 @@ impl<'a> CopyReader<'a> {
         match row {
             Some(row) if row.len() < self.width => Err(self.malformed(0, "missing data for a column")),
             Some(row) if row.len() > self.width => Err(self.malformed(0, "extra data after last expected column")),
-            None if self.is_over => Ok(None),
-            None if self.has_all && !self.buffer.is_empty() => Err(self.malformed(1, "the data ends within a row")),
+            None if self.has_end_marker => Ok(None),
+            None if self.is_eof && !self.buffer.is_empty() => Err(self.malformed(1, "the data ends within a row")),
             None if self.buffer.len() > CONSOLE_MESSAGE_BYTES_MAX => Err(self.malformed(
                 1,
                 &format!("a row has more than {CONSOLE_MESSAGE_BYTES_MAX} bytes, or a quote is not closed"),
@@ -84,9 +84,9 @@ impl<'a> CopyReader<'a> {
         let escape = csv.map_or(b'\\', |csv| csv.escape);
         let ending = loop {
             match self.buffer[*at..] {
-                // What they mean depends on the next byte.
-                [] | [b'\r'] if !self.has_all => return Ok(None),
-                [byte] if byte == escape && !self.has_all => return Ok(None),
+                // The meaning of these bytes depends on the next byte.
+                [] | [b'\r'] if !self.is_eof => return Ok(None),
+                [byte] if byte == escape && !self.is_eof => return Ok(None),
                 [] if *at == 0 || *is_quoted => return Ok(None),
                 [] => break 0,
                 [b'\r', b'\n', ..] if !*is_quoted => break 2,
@@ -97,15 +97,15 @@ impl<'a> CopyReader<'a> {
         };
         let mut line = self.buffer.split_to(std::mem::take(at)).freeze();
         let ending = self.buffer.split_to(ending).freeze();
-        if !ending.is_empty() && *self.ending.get_or_insert_with(|| ending[..].to_vec().into()) != ending {
+        if !ending.is_empty() && *self.line_ending.get_or_insert_with(|| ending[..].to_vec().into()) != ending {
             return Err(self
                 .malformed(1, "a carriage return or newline that is not quoted, and not the one that ends the lines"));
         }
         if self.lines == 0 && line.starts_with(BYTE_ORDER_MARK) {
             line.advance(BYTE_ORDER_MARK.len());
         }
-        (self.lines, self.is_over) = (self.lines + 1, line == b"\\."[..] || line.is_empty() && ending.is_empty());
-        Ok(Some(line).filter(|_| !self.is_over))
+        (self.lines, self.has_end_marker) = (self.lines + 1, line == b"\\."[..] || line.is_empty() && ending.is_empty());
+        Ok(Some(line).filter(|_| !self.has_end_marker))
     }
 
     fn tuple(&mut self) -> Result<Option<Values>> {
@@ -121,16 +121,16 @@ impl<'a> CopyReader<'a> {
         }
         let mut rest = &self.buffer[..];
         let Ok(count) = rest.try_get_i16() else { return Ok(None) };
-        self.is_over = count == -1;
+        self.has_end_marker = count == -1;
         let value = |_| match rest.try_get_i32().ok()? {
             -1 => Some(None),
             length => rest.split_off(..length.cast_unsigned() as usize).map(Some),
         };
-        let Some(row) = (0..count).map(value).collect::<Option<Vec<_>>>().filter(|_| !self.is_over) else {
+        let Some(row) = (0..count).map(value).collect::<Option<Vec<_>>>().filter(|_| !self.has_end_marker) else {
             return Ok(None);
         };
-        let (row, left) = (row.into_iter().map(|value| value.map(Bytes::copy_from_slice)).collect(), rest.len());
-        self.buffer.advance(self.buffer.len() - left);
+        let (row, remaining) = (row.into_iter().map(|value| value.map(Bytes::copy_from_slice)).collect(), rest.len());
+        self.buffer.advance(self.buffer.len() - remaining);
         self.lines += 1;
         Ok(Some(row))
     }
@@ -176,12 +176,12 @@ fn text_field(line: &mut &[u8], delimiter: u8) -> Vec<u8> {
         *line = rest;
         match (byte, rest) {
             (b'\\', [b'0'..=b'7', ..]) => value.extend(digits(line, 8, 1..=3).map(|byte| byte as u8)),
-            (b'\\', [letter, rest @ ..]) => {
+            (b'\\', [escaped, rest @ ..]) => {
                 *line = rest;
-                value.push(match b"btnvfr".iter().position(|name| name == letter) {
-                    Some(place) => 0x08 + place as u8,
-                    None if *letter == b'x' => digits(line, 16, 1..=2).map_or(b'x', |byte| byte as u8),
-                    None => *letter,
+                value.push(match b"btnvfr".iter().position(|name| name == escaped) {
+                    Some(index) => 0x08 + index as u8,
+                    None if *escaped == b'x' => digits(line, 16, 1..=2).map_or(b'x', |byte| byte as u8),
+                    None => *escaped,
                 });
             }
             _ => value.push(*byte),

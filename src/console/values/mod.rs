@@ -1,4 +1,4 @@
-//! Values on their way to and from a client. Within untorn each is PostgreSQL's text form, with times in UTC.
+//! Converts values for and from a client. Inside untorn every value is in PostgreSQL's text format, with times in UTC.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -20,7 +20,7 @@ use crate::pg_text::array::TextArray;
 use bytes::Bytes;
 use types::Type;
 
-/// Which values are binary: none, all, or a flag for each.
+/// Which values are binary: no flags (all text), one flag for all values, or one flag per value.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Formats(pub Vec<bool>);
 
@@ -31,12 +31,12 @@ impl Formats {
     }
 
     #[must_use]
-    pub const fn fits(&self, count: usize) -> bool {
+    pub const fn is_valid_for(&self, count: usize) -> bool {
         self.0.len() <= 1 || self.0.len() == count
     }
 }
 
-/// How a session wants its text.
+/// The session settings that affect text output.
 #[derive(Clone, Copy, Debug)]
 pub struct Style {
     pub zone: Zone,
@@ -44,23 +44,23 @@ pub struct Style {
 }
 
 impl Style {
-    fn changes(self, of: &Type) -> bool {
-        match *types::element(of).unwrap_or(of) {
+    fn affects(self, ty: &Type) -> bool {
+        match *types::element(ty).unwrap_or(ty) {
             Type::TIMESTAMPTZ => self.zone != Zone::default(),
             Type::FLOAT4 | Type::FLOAT8 => self.extra_float_digits <= 0,
             _ => false,
         }
     }
 
-    /// `None` where the text stays.
-    fn apply(self, of: &Type, text: &str) -> Option<String> {
-        match *of {
+    /// Reformats a value in this style. Returns `None` if the text is unchanged.
+    fn apply(self, ty: &Type, text: &str) -> Option<String> {
+        match *ty {
             Type::TIMESTAMPTZ => time::in_zone(text, self.zone),
             Type::FLOAT4 => rounded(text.parse::<f32>().ok()?.into(), 6 + self.extra_float_digits),
             Type::FLOAT8 => rounded(text.parse().ok()?, 15 + self.extra_float_digits),
             _ => {
-                let element = types::element(of)?;
-                let mut array = TextArray::read(text, usize::MAX).ok()?;
+                let element = types::element(ty)?;
+                let mut array = TextArray::parse(text, usize::MAX).ok()?;
                 for value in array.elements.iter_mut().flatten() {
                     *value = self.apply(element, value).unwrap_or_else(|| value.clone());
                 }
@@ -70,7 +70,7 @@ impl Style {
     }
 }
 
-/// As C's `%g`.
+/// Formats a number as C's `%g` does.
 fn rounded(number: f64, digits: i8) -> Option<String> {
     let digits = i32::from(digits.max(1));
     let scientific = format!("{number:.*e}", digits as usize - 1);
@@ -86,37 +86,37 @@ fn rounded(number: f64, digits: i8) -> Option<String> {
     })
 }
 
-/// Turns rows into what a client asked for.
-pub struct Presenter {
+/// Converts rows to the formats and style that a client requested.
+pub struct RowEncoder {
     style: Style,
-    /// The columns that change: the place, the type, and whether it is binary.
+    /// The columns that need conversion: the index, the type, and whether it is binary.
     columns: Vec<(usize, Type, bool)>,
 }
 
-impl Presenter {
+impl RowEncoder {
     /// # Errors
-    /// A type has no binary form here.
+    /// Fails if binary output is requested for a type that has no binary format here.
     pub fn new(fields: &[Field], formats: &Formats, style: Style) -> Result<Self> {
         let mut columns = Vec::new();
         for (index, field) in fields.iter().enumerate() {
             if formats.is_binary(index) {
-                columns.push((index, binary::with_form(field.type_oid)?, true));
-            } else if let Some(of) = Type::from_oid(field.type_oid).filter(|of| style.changes(of)) {
-                columns.push((index, of, false));
+                columns.push((index, binary::supported_type(field.type_oid)?, true));
+            } else if let Some(ty) = Type::from_oid(field.type_oid).filter(|of| style.affects(of)) {
+                columns.push((index, ty, false));
             }
         }
         Ok(Self { style, columns })
     }
 
     /// # Errors
-    /// A value is not of its column's type.
-    pub fn present(&self, row: &mut Values) -> Result {
-        for (index, of, is_binary) in &self.columns {
+    /// Fails if a value is not valid for its column's type.
+    pub fn encode(&self, row: &mut Values) -> Result {
+        for (index, ty, is_binary) in &self.columns {
             let Some(Some(value)) = row.get_mut(*index) else { continue };
             let text = utf8(value)?;
             if *is_binary {
-                *value = binary::from_text(of, text)?.into();
-            } else if let Some(styled) = self.style.apply(of, text) {
+                *value = binary::from_text(ty, text)?.into();
+            } else if let Some(styled) = self.style.apply(ty, text) {
                 *value = Bytes::from(styled);
             }
         }
@@ -125,7 +125,7 @@ impl Presenter {
 }
 
 /// # Errors
-/// It is not UTF-8, or has a zero byte, as no text of PostgreSQL's has.
+/// Fails if the bytes are not UTF-8 or contain a zero byte, which PostgreSQL's text never does.
 pub fn utf8(bytes: &[u8]) -> Result<&str> {
     let text = std::str::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
     text.ok_or_else(|| SqlError::new("22021", "invalid byte sequence for encoding \"UTF8\""))

@@ -1,4 +1,4 @@
-//! Dates, times and intervals in binary: days and microseconds from 2000.
+//! The binary formats of dates, times and intervals: days and microseconds since 2000.
 
 use super::Zone;
 use crate::pg_text::calendar::{self, DAY, SECOND, is_infinite};
@@ -23,7 +23,7 @@ pub fn time_to_binary(text: &str) -> Option<Vec<u8>> {
 
 pub fn time_to_text(bytes: &[u8]) -> Option<String> {
     let micros = u64::from_be_bytes(bytes.try_into().ok()?);
-    (micros <= DAY.unsigned_abs()).then(|| calendar::print_clock(micros))
+    (micros <= DAY.unsigned_abs()).then(|| calendar::print_time_of_day(micros))
 }
 
 pub fn timetz_to_binary(text: &str) -> Option<Vec<u8>> {
@@ -37,21 +37,21 @@ pub fn timetz_to_text(bytes: &[u8]) -> Option<String> {
     Some(time_to_text(time)? + &calendar::print_offset(east))
 }
 
-/// With or without a zone.
-pub fn stamp_to_binary(text: &str) -> Option<Vec<u8>> {
+/// Encodes a timestamp with or without time zone.
+pub fn timestamp_to_binary(text: &str) -> Option<Vec<u8>> {
     Some(calendar::timestamp(text, true).ok()?.0.to_be_bytes().into())
 }
 
-pub fn stamp_to_text(bytes: &[u8], east: Option<i64>) -> Option<String> {
-    let moment = i64::from_be_bytes(bytes.try_into().ok()?);
-    let is_valid = is_infinite(moment) || calendar::checked_timestamp(0, moment).is_some();
-    is_valid.then(|| calendar::print_timestamp(moment, east))
+pub fn timestamp_to_text(bytes: &[u8], utc_offset: Option<i64>) -> Option<String> {
+    let micros = i64::from_be_bytes(bytes.try_into().ok()?);
+    let is_valid = is_infinite(micros) || calendar::checked_timestamp(0, micros).is_some();
+    is_valid.then(|| calendar::print_timestamp(micros, utc_offset))
 }
 
-/// A `timestamptz` as clocks of this zone show it.
+/// Formats a `timestamptz` in this time zone.
 pub fn in_zone(text: &str, zone: Zone) -> Option<String> {
-    let moment = Some(calendar::timestamp(text, true).ok()?.0).filter(|moment| !is_infinite(*moment))?;
-    Some(calendar::print_timestamp(moment, Some(i64::from(zone.east(moment.div_euclid(SECOND))) * SECOND)))
+    let utc = Some(calendar::timestamp(text, true).ok()?.0).filter(|moment| !is_infinite(*moment))?;
+    Some(calendar::print_timestamp(utc, Some(i64::from(zone.utc_offset(utc.div_euclid(SECOND))) * SECOND)))
 }
 
 pub fn interval_to_binary(text: &str) -> Option<Vec<u8>> {

@@ -1,4 +1,4 @@
-//! PostgreSQL's built-in types, by number and by name.
+//! PostgreSQL's built-in types, by OID and by name.
 
 use crate::console::engine::Field;
 use rustc_hash::FxHashMap;
@@ -6,11 +6,11 @@ use std::sync::LazyLock;
 use tokio_postgres::types::Kind;
 pub use tokio_postgres::types::Type;
 
-/// Built-in types have numbers below this.
-const FIRST_MADE: u32 = 10_000;
+/// All built-in types have OIDs less than this.
+const BUILTIN_OID_END: u32 = 10_000;
 
-/// SQL's names for them.
-const SPELLED: [(&str, &str); 14] = [
+/// The SQL standard's names for built-in types.
+const SQL_NAMES: [(&str, &str); 14] = [
     ("bigint", "int8"),
     ("boolean", "bool"),
     ("character", "bpchar"),
@@ -28,33 +28,33 @@ const SPELLED: [(&str, &str); 14] = [
 ];
 
 static BY_NAME: LazyLock<FxHashMap<String, Type>> =
-    LazyLock::new(|| (0..FIRST_MADE).filter_map(Type::from_oid).map(|of| (of.name().to_owned(), of)).collect());
+    LazyLock::new(|| (0..BUILTIN_OID_END).filter_map(Type::from_oid).map(|ty| (ty.name().to_owned(), ty)).collect());
 
-/// The type that is written so: `int8`, `_text`, `integer[]`, `numeric(12,2)`.
+/// Looks up a type by its name: `int8`, `_text`, `integer[]`, `numeric(12,2)`.
 #[must_use]
-pub fn named(written: &str) -> Option<Type> {
-    let (name, array) = written.strip_suffix("[]").map_or((written, ""), |name| (name, "_"));
+pub fn named(type_name: &str) -> Option<Type> {
+    let (name, array) = type_name.strip_suffix("[]").map_or((type_name, ""), |name| (name, "_"));
     let name = name.split('(').next().unwrap_or(name);
-    let name = SPELLED.iter().find(|(spelled, _)| *spelled == name).map_or(name, |(_, name)| name);
+    let name = SQL_NAMES.iter().find(|(sql_name, _)| *sql_name == name).map_or(name, |(_, name)| name);
     BY_NAME.get(&format!("{array}{name}")).cloned()
 }
 
-/// What an array's elements are.
+/// Returns an array type's element type.
 #[must_use]
-pub fn element(of: &Type) -> Option<&Type> {
-    match of.kind() {
-        // The two vectors are written otherwise.
-        Kind::Array(element) if of.name().starts_with('_') => Some(element),
+pub fn element(ty: &Type) -> Option<&Type> {
+    match ty.kind() {
+        // `int2vector` and `oidvector` have a different text format.
+        Kind::Array(element) if ty.name().starts_with('_') => Some(element),
         _ => None,
     }
 }
 
 #[must_use]
-pub fn field(name: &str, of: &Type) -> Field {
-    Field { name: name.into(), type_oid: of.oid(), type_modifier: -1 }
+pub fn field(name: &str, ty: &Type) -> Field {
+    Field { name: name.into(), type_oid: ty.oid(), type_modifier: -1 }
 }
 
-/// Bytes of a value; -1 where that varies.
+/// Returns the size of a value in bytes, or -1 for a variable-length type.
 #[must_use]
 pub fn size(oid: u32) -> i16 {
     match Type::from_oid(oid) {

@@ -1,22 +1,22 @@
 //! A session's time zone.
 
 use crate::pg_text::calendar::{SECOND, print_offset};
-use crate::postgres::timestamp::{self, DAYS_TO_2000, civil_of, days};
+use crate::postgres::timestamp::{self, DAYS_TO_2000, civil_from_days, days};
 use chrono::{DateTime, Offset, TimeZone};
 use chrono_tz::{TZ_VARIANTS, Tz};
 
 /// Seconds from 1970 to 2000.
 const EPOCH: i64 = 946_684_800;
-/// The last years for which changes of the clocks are listed. Every calendar that there is stands among them.
+/// The last years for which the time zone data lists transitions. They include every possible calendar layout of a year.
 const LAST_YEARS: std::ops::Range<i64> = 2068..2096;
-/// Seconds from Greenwich that PostgreSQL's offsets stay below.
-const FARTHEST: i64 = 16 * 3600;
+/// The exclusive limit on PostgreSQL's offsets from UTC, in seconds.
+const OFFSET_LIMIT: i64 = 16 * 3600;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Zone {
-    /// Seconds east of Greenwich.
+    /// An offset east of UTC, in seconds.
     Fixed(i32),
-    Place(Tz),
+    Named(Tz),
 }
 
 impl Default for Zone {
@@ -26,44 +26,44 @@ impl Default for Zone {
 }
 
 impl Zone {
-    /// The zone, and its name as `SHOW` prints it.
+    /// Parses a time zone, and returns it with its name as `SHOW` prints it.
     #[must_use]
     pub fn named(text: &str) -> Option<(Self, String)> {
         if text.eq_ignore_ascii_case("UTC") {
             return Some((Self::default(), "UTC".into()));
         }
-        let listed = || TZ_VARIANTS.iter().copied().find(|place| place.name().eq_ignore_ascii_case(text));
-        if let Some(place) = text.parse::<Tz>().ok().or_else(listed) {
-            return Some((Self::Place(place), place.name().into()));
+        let listed = || TZ_VARIANTS.iter().copied().find(|tz| tz.name().eq_ignore_ascii_case(text));
+        if let Some(tz) = text.parse::<Tz>().ok().or_else(listed) {
+            return Some((Self::Named(tz), tz.name().into()));
         }
         if let Ok(hours) = text.parse::<f64>() {
-            let east = Some(hours * 3600.0).filter(|east| east.abs() < FARTHEST as f64)? as i32;
+            let east = Some(hours * 3600.0).filter(|east| east.abs() < OFFSET_LIMIT as f64)? as i32;
             let micros = i64::from(east) * SECOND;
             return Some((Self::Fixed(east), format!("<{}>{}", print_offset(micros), print_offset(-micros))));
         }
-        // POSIX's way, `GMT-02:00` or `<+02>-02`, counts to the west.
+        // In POSIX syntax, such as `GMT-02:00` or `<+02>-02`, positive offsets are west of UTC.
         let offset = match text.strip_prefix('<') {
             Some(rest) => rest.split_once('>')?.1,
-            None => text.trim_start_matches(|letter: char| letter.is_ascii_alphabetic()),
+            None => text.trim_start_matches(|c: char| c.is_ascii_alphabetic()),
         };
         let signed = if offset.starts_with(['+', '-']) { offset.to_owned() } else { format!("+{offset}") };
-        let west = timestamp::zone(&signed).filter(|west| west.abs() < FARTHEST)?;
+        let west = timestamp::zone(&signed).filter(|west| west.abs() < OFFSET_LIMIT)?;
         Some((Self::Fixed(-west as i32), text.to_ascii_uppercase()))
     }
 
-    /// Seconds east of Greenwich, so many seconds after 2000 began.
-    pub fn east(self, seconds: i64) -> i32 {
-        let place = match self {
+    /// Returns the offset east of UTC in seconds, at the given number of seconds since the start of 2000.
+    pub fn utc_offset(self, seconds: i64) -> i32 {
+        let tz = match self {
             Self::Fixed(east) => return east,
-            Self::Place(place) => place,
+            Self::Named(tz) => tz,
         };
-        let (year, ..) = civil_of(seconds.div_euclid(86_400) + DAYS_TO_2000);
-        let begins = |year| days(year, 1, 1);
-        let calendar = |year| (begins(year) % 7, begins(year + 1) - begins(year));
-        let alike =
+        let (year, ..) = civil_from_days(seconds.div_euclid(86_400) + DAYS_TO_2000);
+        let first_day = |year| days(year, 1, 1);
+        let calendar = |year| (first_day(year) % 7, first_day(year + 1) - first_day(year));
+        let equivalent =
             (year >= LAST_YEARS.end).then(|| LAST_YEARS.into_iter().find(|other| calendar(*other) == calendar(year)));
-        let seconds = seconds + (begins(alike.flatten().unwrap_or(year)) - begins(year)) * 86_400;
+        let seconds = seconds + (first_day(equivalent.flatten().unwrap_or(year)) - first_day(year)) * 86_400;
         let time = DateTime::from_timestamp(seconds + EPOCH, 0).unwrap_or_default();
-        place.offset_from_utc_datetime(&time.naive_utc()).fix().local_minus_utc()
+        tz.offset_from_utc_datetime(&time.naive_utc()).fix().local_minus_utc()
     }
 }

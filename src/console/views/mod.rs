@@ -1,4 +1,4 @@
-//! The schema `untorn`. `SHOW NAME` and `SELECT * FROM untorn.name` are one definition.
+//! The views in the schema `untorn`. `SHOW NAME` and `SELECT * FROM untorn.name` share one definition.
 
 mod replica;
 mod streams;
@@ -40,7 +40,7 @@ const VIEWS: [(&str, Columns, Read); 7] = [
     ("transactions", transactions::COLUMNS, |daemon| transactions::waiting(daemon).boxed()),
 ];
 
-struct Defined {
+struct DaemonView {
     name: &'static str,
     columns: Columns,
     read: Read,
@@ -48,11 +48,11 @@ struct Defined {
 }
 
 pub fn all(daemon: &Arc<Daemon>) -> Vec<Arc<dyn View>> {
-    VIEWS.map(|(name, columns, read)| Arc::new(Defined { name, columns, read, daemon: Arc::clone(daemon) }) as _).into()
+    VIEWS.map(|(name, columns, read)| Arc::new(DaemonView { name, columns, read, daemon: Arc::clone(daemon) }) as _).into()
 }
 
 #[async_trait]
-impl View for Defined {
+impl View for DaemonView {
     fn name(&self) -> &str {
         self.name
     }
@@ -67,7 +67,7 @@ impl View for Defined {
 }
 
 fn fields(columns: Columns) -> Vec<Field> {
-    columns.iter().map(|(name, of)| field(name, of)).collect()
+    columns.iter().map(|(name, ty)| field(name, ty)).collect()
 }
 
 fn cell(value: impl ToString) -> Option<Bytes> {
@@ -78,12 +78,12 @@ fn flag(value: bool) -> Option<Bytes> {
     cell(if value { "t" } else { "f" })
 }
 
-/// To the millisecond.
+/// Formats seconds, rounded to the millisecond.
 fn seconds(value: f64) -> Option<Bytes> {
     cell((value * 1e3).round() / 1e3)
 }
 
-fn moment(micros: u64) -> Option<Bytes> {
+fn timestamp_cell(micros: u64) -> Option<Bytes> {
     cell(timestamp::utc(micros).replace(" UTC", "+00"))
 }
 
@@ -91,8 +91,8 @@ fn commands(daemon: &Daemon) -> Vec<Values> {
     let rows = daemon.journal.entries().into_iter().map(|entry| {
         let (outcome, result) = entry.outcome.map_or_else(|error| ("failed", error.message), |result| ("done", result));
         vec![
-            moment(entry.at_micros),
-            cell(entry.who),
+            timestamp_cell(entry.at_micros),
+            cell(entry.caller),
             cell(entry.tag),
             cell(entry.subject),
             cell(outcome),
@@ -102,12 +102,12 @@ fn commands(daemon: &Daemon) -> Vec<Values> {
     rows.collect()
 }
 
-/// What is set, then the default of each other key that stands in no array.
+/// Lists the keys that are set, then the default of each other key that is not inside an array.
 fn config(daemon: &Daemon) -> Vec<Values> {
     let set = daemon.keys.iter().map(|(key, value)| vec![cell(key), cell(value), flag(false)]);
     let others = crate::config::keys::KEYS.iter().filter(|key| {
-        let is_a_daemons = !key.path.contains("[]") && !key.path.starts_with("tablet.");
-        is_a_daemons && !key.default.starts_with("required") && !daemon.keys.iter().any(|(set, _)| set == key.path)
+        let is_daemon_key = !key.path.contains("[]") && !key.path.starts_with("tablet.");
+        is_daemon_key && !key.default.starts_with("required") && !daemon.keys.iter().any(|(set, _)| set == key.path)
     });
     set.chain(others.map(|key| vec![cell(key.path), cell(key.default), flag(true)])).collect()
 }

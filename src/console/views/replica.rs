@@ -1,6 +1,6 @@
 //! `untorn.log`, `untorn.tablets` and `untorn.tables`.
 
-use super::{Columns, cell, flag, moment, seconds};
+use super::{Columns, cell, flag, timestamp_cell, seconds};
 use crate::console::daemon::Daemon;
 use crate::console::database::Values;
 use crate::console::error::Result;
@@ -24,25 +24,25 @@ pub const LOG: Columns = &[
 
 pub async fn log(daemon: &Daemon) -> Result<Vec<Values>> {
     let status = daemon.inspect.status().await;
-    let (position, trouble) = match daemon.applier() {
-        Ok(applier) => (applier.query(|log, _| log.durable().0).await.ok(), applier.log_stall().map(|(_, why)| why)),
+    let (position, problem) = match daemon.applier() {
+        Ok(applier) => (applier.query(|log, _| log.durable().0).await.ok(), applier.log_stall().map(|(_, reason)| reason)),
         Err(elsewhere) => (None, Some(elsewhere.message)),
     };
-    // Without a source it is the highest that there is.
+    // Without a source, the safe time is the maximum value, which is reported as NULL.
     let safe_time = status.safe_time.filter(|time| *time < HybridTime::MAX);
     Ok(vec![vec![
-        cell(status.role.word()),
+        cell(status.role.as_str()),
         flag(status.ready),
         cell(status.epoch.0),
         position.and_then(cell),
         safe_time.and_then(cell),
-        safe_time.and_then(|time| moment(time.micros())),
+        safe_time.and_then(|time| timestamp_cell(time.micros())),
         seconds(status.safe_time_lag_seconds),
         status.held_by.and_then(cell),
         cell(status.transactions.pending),
         cell(status.transactions.waiting_to_commit),
         cell(status.transactions.committed_not_applied),
-        trouble.and_then(cell),
+        problem.and_then(cell),
     ]])
 }
 
@@ -57,7 +57,7 @@ pub const TABLETS: Columns = &[
 
 pub async fn tablets(daemon: &Daemon) -> Result<Vec<Values>> {
     let applier = daemon.applier()?;
-    let holds = applier.holds();
+    let holds = applier.apply_failures();
     let rows = applier.tablet_stats().await.into_iter().map(|(name, stats)| {
         let hold = holds.iter().find(|hold| hold.tablet == name);
         let state = match (hold, &stats) {

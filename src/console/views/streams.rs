@@ -22,7 +22,7 @@ pub const COLUMNS: Columns = &[
 ];
 
 pub async fn rows(daemon: &Daemon) -> Result<Vec<Values>> {
-    daemon.must_lead()?;
+    daemon.require_leader()?;
     Ok(daemon.inspect.status().await.streams.into_iter().map(row).collect())
 }
 
@@ -34,7 +34,7 @@ fn row(stream: StreamStatus) -> Values {
     };
     vec![
         cell(stream.name),
-        cell(stream.state.word()),
+        cell(stream.state.as_str()),
         stream.cause.and_then(cell),
         cell(stream.received),
         cell(stream.durable),

@@ -26,12 +26,12 @@ pub fn fields() -> Vec<Field> {
 }
 
 pub(super) async fn waiting(daemon: &Daemon) -> Result<Vec<Values>> {
-    daemon.must_lead()?;
+    daemon.require_leader()?;
     Ok(daemon.inspect.waiting().await.into_iter().map(row).collect())
 }
 
 pub async fn explain(daemon: &Daemon, id: &str) -> Result<Vec<Values>> {
-    daemon.must_lead()?;
+    daemon.require_leader()?;
     let found = daemon.inspect.explain(id).await;
     if found.is_empty() {
         return Err(SqlError::new("42704", format!("no transaction {id}"))
@@ -40,18 +40,18 @@ pub async fn explain(daemon: &Daemon, id: &str) -> Result<Vec<Values>> {
     Ok(found.into_iter().map(row).collect())
 }
 
-fn row(found: Explanation) -> Values {
-    let waits = found.waits_for.as_ref();
+fn row(explanation: Explanation) -> Values {
+    let waits = explanation.waits_for.as_ref();
     vec![
-        cell(&found.transaction),
-        cell(&found.source_id),
-        cell(found.status),
-        seconds(found.since_seconds),
-        flag(found.commit_known),
+        cell(&explanation.transaction),
+        cell(&explanation.source_id),
+        cell(explanation.status),
+        seconds(explanation.since_seconds),
+        flag(explanation.commit_known),
         waits.and_then(|waits| cell(waits.cause)),
         waits.and_then(|waits| cell(waits.tablet.as_ref()?)),
         waits.and_then(|waits| cell(&waits.text)),
-        cell(found.behind_it),
-        serde_json::to_string(&found.involved).ok().and_then(cell),
+        cell(explanation.behind_it),
+        serde_json::to_string(&explanation.involved).ok().and_then(cell),
     ]
 }

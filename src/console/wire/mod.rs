@@ -1,5 +1,4 @@
-//! PostgreSQL's protocol. pgwire has the messages and SCRAM. The loop is ours: pgwire's keeps a transaction's status by itself, and
-//! neither commits at Sync nor sends results before a later error.
+//! The PostgreSQL wire protocol. pgwire provides the messages and SCRAM. The message loop is implemented here, because pgwire's tracks the transaction status itself, and neither commits at Sync nor sends results that precede an error.
 
 mod input;
 mod output;
@@ -10,13 +9,13 @@ use super::error::{Result, SqlError};
 use super::session::{Cancel, Client, Demand, Session};
 use super::values::Formats;
 use crate::access::Peer;
-use crate::limits::{CONSOLE_LOGIN, CONSOLE_MESSAGE_BYTES_MAX, CONSOLE_ORPHAN};
-use input::{Frame, Input, violation};
+use crate::limits::{CONSOLE_LOGIN_TIMEOUT, CONSOLE_MESSAGE_BYTES_MAX, CONSOLE_ORPHAN_TIMEOUT};
+use input::{Frame, Input, protocol_violation};
 use output::{Output, Writer};
 use pgwire::messages::PgWireFrontendMessage as Message;
 use pgwire::messages::data::ParameterDescription;
 use pgwire::messages::extendedquery::{Bind, BindComplete, CloseComplete, ParseComplete};
-use startup::Arrival;
+use startup::Accepted;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -25,105 +24,105 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 pub(super) async fn serve(console: Arc<Console>, tcp: TcpStream, address: SocketAddr) {
-    // On the heap, so that a session does not keep the room of its handshake.
-    if let Ok(Some(arrival)) = timeout(CONSOLE_LOGIN, Box::pin(startup::arrive(&console.door, tcp, address))).await {
-        converse(&console, arrival).await;
+    // Boxed, so that a session's future does not retain the space that the handshake needed.
+    if let Ok(Some(accepted)) = timeout(CONSOLE_LOGIN_TIMEOUT, Box::pin(startup::accept(&console.authenticator, tcp, address))).await {
+        serve_connection(&console, accepted).await;
     }
 }
 
-/// Serves a connection that is no socket, from its startup packet on.
+/// Serves a connection that is not a socket, starting at its startup packet.
 pub async fn serve_stream(
     console: &Arc<Console>,
     mut connection: impl AsyncRead + AsyncWrite + Send + Unpin,
     peer: Peer,
 ) {
     let packet = startup::packet(&mut connection).await;
-    converse(console, Arrival { connection, peer, packet, is_encrypted: false }).await;
+    serve_connection(console, Accepted { connection, peer, packet, is_encrypted: false }).await;
 }
 
-async fn converse(console: &Arc<Console>, arrival: Arrival<impl AsyncRead + AsyncWrite + Send>) {
-    let Arrival { connection, peer, packet, is_encrypted } = arrival;
-    // libpq before 17 sends these without TLS.
-    if let Some((pid, secret)) = packet.as_ref().ok().and_then(|packet| startup::cancelled(packet)) {
+async fn serve_connection(console: &Arc<Console>, accepted: Accepted<impl AsyncRead + AsyncWrite + Send>) {
+    let Accepted { connection, peer, packet, is_encrypted } = accepted;
+    // libpq before version 17 sends cancel requests without TLS.
+    if let Some((pid, secret)) = packet.as_ref().ok().and_then(|packet| startup::cancel_request(packet)) {
         return console.sessions.cancel(pid, secret);
     }
     let (reader, writer) = tokio::io::split(connection);
     let (mut input, mut output) = (Input::new(reader), Output::new(writer));
-    let ended = async {
+    let serving = async {
         let packet = packet?;
-        if console.door.has_tls() && !is_encrypted {
+        if console.authenticator.has_tls() && !is_encrypted {
             return Err(SqlError::new("28000", "the console needs TLS").with_hint("Connect with sslmode=verify-full."));
         }
         let session =
-            timeout(CONSOLE_LOGIN, Box::pin(startup::log_in(console, (peer, packet), &mut input, &mut output))).await;
+            timeout(CONSOLE_LOGIN_TIMEOUT, Box::pin(startup::log_in(console, (peer, packet), &mut input, &mut output))).await;
         let session = session.map_err(|_| SqlError::new("57014", "canceling authentication due to timeout"))??;
-        Conversation { session, is_skipping: false, is_ready: true }.run(&mut input, &mut output).await
+        MessageLoop { session, is_skipping: false, is_ready: true }.run(&mut input, &mut output).await
     };
-    let ended = ended.await;
-    output.close(ended.as_ref().err()).await;
-    if ended.is_err() && !console.stopping.is_cancelled() {
-        let _ = timeout(CONSOLE_ORPHAN, input.drain()).await;
+    let result = serving.await;
+    output.close(result.as_ref().err()).await;
+    if result.is_err() && !console.stopping.is_cancelled() {
+        let _ = timeout(CONSOLE_ORPHAN_TIMEOUT, input.drain()).await;
     }
 }
 
-struct Conversation {
+struct MessageLoop {
     session: Session,
-    /// After an error in the extended protocol, up to the next Sync.
+    /// Whether messages are being skipped until the next Sync, after an error in the extended protocol.
     is_skipping: bool,
-    /// ReadyForQuery was the last that it has said.
+    /// Whether the last message that was sent was ReadyForQuery.
     is_ready: bool,
 }
 
-impl Conversation {
-    /// An error is why the connection ends.
+impl MessageLoop {
+    /// Handles messages until the connection ends. An error is the reason for ending it.
     async fn run(mut self, input: &mut Input<impl AsyncRead + Unpin>, output: &mut Output<impl Writer>) -> Result {
-        let (cancel, (asks, mut asked)) = (self.session.canceller(), mpsc::channel(1));
-        output.asks = Some(asks);
+        let (cancel, (request_sender, mut frame_requests)) = (self.session.cancel_handle(), mpsc::channel(1));
+        output.frame_requests = Some(request_sender);
         loop {
             let frame = tokio::select! {
                 biased;
-                why = self.session.expiry() => return Err(why),
+                reason = self.session.expiry() => return Err(reason),
                 frame = input.next(CONSOLE_MESSAGE_BYTES_MAX) => frame?,
             };
             let Some(frame) = frame.filter(|(kind, _)| *kind != b'X') else { return Ok(()) };
             if std::mem::take(&mut self.is_ready) {
-                cancel.forget();
-                self.session.check_still_leads()?;
+                cancel.reset();
+                self.session.check_still_leader()?;
             }
             tokio::select! {
                 biased;
-                answered = Box::pin(self.answer(frame, output)) => answered?,
-                broken = listen(input, &mut asked, &cancel) => return Err(broken),
+                result = Box::pin(self.handle_frame(frame, output)) => result?,
+                error = listen(input, &mut frame_requests, &cancel) => return Err(error),
             }
             tokio::task::consume_budget().await;
         }
     }
 
-    async fn answer(&mut self, (kind, message): Frame, output: &mut Output<impl Writer>) -> Result {
-        // Those of COPY may still be on their way when it has failed.
+    async fn handle_frame(&mut self, (kind, message): Frame, output: &mut Output<impl Writer>) -> Result {
+        // COPY messages may still be in flight after the COPY has failed.
         if (self.is_skipping && kind != b'S') || b"cdf".contains(&kind) {
             return Ok(());
         }
-        let done = match message {
-            Ok(message) => self.take(message, output).await,
+        let result = match message {
+            Ok(message) => self.dispatch(message, output).await,
             Err(error) => Err(error),
         };
-        if let Err(error) = &done {
+        if let Err(error) = &result {
             self.session.fail(error, output);
         }
         self.is_ready = b"QSF".contains(&kind);
-        self.is_skipping = done.is_err() && !self.is_ready;
+        self.is_skipping = result.is_err() && !self.is_ready;
         if self.is_ready {
             self.session.ready(output);
         }
         if self.is_ready || self.is_skipping || kind == b'H' || output.is_full() {
             output.flush().await?;
-            output.rest();
+            output.shrink_buffer();
         }
         Ok(())
     }
 
-    async fn take(&mut self, message: Message, output: &mut Output<impl Writer>) -> Result {
+    async fn dispatch(&mut self, message: Message, output: &mut Output<impl Writer>) -> Result {
         let session = &mut self.session;
         match message {
             Message::Query(query) => session.query(&query.query, output).await,
@@ -143,38 +142,37 @@ impl Conversation {
                 match close.target_type {
                     b'S' => session.close_statement(named(&close.name)),
                     b'P' => session.close_portal(named(&close.name)),
-                    other => return Err(violation(format!("invalid CLOSE message subtype {other}"))),
+                    other => return Err(protocol_violation(format!("invalid CLOSE message subtype {other}"))),
                 }
                 output.put(&CloseComplete::new());
             }
             Message::Sync(_) => session.sync(output).await,
             Message::Flush(_) => {}
-            _ => return Err(violation("unexpected message: the session has begun")),
+            _ => return Err(protocol_violation("unexpected message: the session has begun")),
         }
         Ok(())
     }
 }
 
-/// While a message is answered: hands over the next ones where a `COPY` asks for them, and cancels for a client that is gone. It ends only
-/// where the connection must.
+/// Runs while a message is being handled: passes on the following messages when a `COPY` requests them, and cancels the statement if the client disconnects. Returns only if the connection must end.
 async fn listen(
     input: &mut Input<impl AsyncRead + Unpin>,
-    asked: &mut mpsc::Receiver<oneshot::Sender<Frame>>,
+    frame_requests: &mut mpsc::Receiver<oneshot::Sender<Frame>>,
     cancel: &Cancel,
 ) -> SqlError {
     loop {
-        let ask = tokio::select! {
+        let reply = tokio::select! {
             biased;
-            Some(ask) = asked.recv() => ask,
-            never = async { input.ended().await; cancel.abandon().await } => match never {},
+            Some(reply) = frame_requests.recv() => reply,
+            never = async { input.wait_for_close().await; cancel.abandon().await } => match never {},
         };
-        if ask.is_closed() {
+        if reply.is_closed() {
             continue;
         }
         match input.next(CONSOLE_MESSAGE_BYTES_MAX).await {
-            Ok(Some(frame)) => drop(ask.send(frame)),
+            Ok(Some(frame)) => drop(reply.send(frame)),
             Ok(None) => {}
-            Err(broken) => return broken,
+            Err(error) => return error,
         }
     }
 }
@@ -206,7 +204,7 @@ fn describe(session: &mut Session, target: u8, name: &str, output: &mut Output<i
             (fields, Formats::default())
         }
         b'P' => session.describe_portal(name)?,
-        other => return Err(violation(format!("invalid DESCRIBE message subtype {other}"))),
+        other => return Err(protocol_violation(format!("invalid DESCRIBE message subtype {other}"))),
     };
     output.describe(fields.as_deref(), &formats);
     Ok(())

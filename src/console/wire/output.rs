@@ -1,11 +1,11 @@
-//! A session's replies as messages.
+//! Encodes a session's replies as protocol messages.
 
-use super::input::{Frame, violation};
+use super::input::{Frame, protocol_violation};
 use crate::console::engine::Field;
 use crate::console::error::{Result, SqlError};
 use crate::console::session::{Client, Protocol, Reply};
 use crate::console::values::{Formats, copy, types};
-use crate::limits::{CONSOLE_BUFFER_BYTES, CONSOLE_IDLE_BUFFER_BYTES, CONSOLE_STALL};
+use crate::limits::{CONSOLE_BUFFER_BYTES, CONSOLE_IDLE_BUFFER_BYTES, CONSOLE_STALL_TIMEOUT};
 use async_trait::async_trait;
 use bytes::{BufMut, Bytes, BytesMut};
 use pgwire::messages::copy::{CopyData, CopyDone, CopyInResponse, CopyOutResponse};
@@ -28,13 +28,13 @@ pub struct Output<W> {
     io: W,
     buffer: BytesMut,
     is_broken: bool,
-    /// The way to ask for the next message while one is answered.
-    pub asks: Option<mpsc::Sender<oneshot::Sender<Frame>>>,
+    /// The channel for requesting the next message while one is being handled.
+    pub frame_requests: Option<mpsc::Sender<oneshot::Sender<Frame>>>,
 }
 
 impl<W: Writer> Output<W> {
     pub fn new(io: W) -> Self {
-        Self { io, buffer: BytesMut::new(), is_broken: false, asks: None }
+        Self { io, buffer: BytesMut::new(), is_broken: false, frame_requests: None }
     }
 
     pub fn put(&mut self, message: &impl Message) {
@@ -48,29 +48,29 @@ impl<W: Writer> Output<W> {
         let Some(fields) = fields else { return self.put(&NoData::new()) };
         let described = fields.iter().enumerate().map(|(index, Field { name, type_oid, type_modifier })| {
             let format = formats.is_binary(index).into();
-            FieldDescription::new(terminable(name), 0, 0, *type_oid, types::size(*type_oid), *type_modifier, format)
+            FieldDescription::new(escape_nul(name), 0, 0, *type_oid, types::size(*type_oid), *type_modifier, format)
         });
         self.put(&RowDescription::new(described.collect()));
     }
 
-    /// Tells why the connection ends, if there is a reason, and ends it.
-    pub async fn close(&mut self, why: Option<&SqlError>) {
-        if let Some(error) = why {
-            self.put(&ErrorResponse::new(told("FATAL", error)));
+    /// Sends the reason for closing, if there is one, and closes the connection.
+    pub async fn close(&mut self, reason: Option<&SqlError>) {
+        if let Some(error) = reason {
+            self.put(&ErrorResponse::new(error_fields("FATAL", error)));
         }
         if self.flush().await.is_ok() {
-            let _ = timeout(CONSOLE_STALL, self.io.shutdown()).await;
+            let _ = timeout(CONSOLE_STALL_TIMEOUT, self.io.shutdown()).await;
         }
     }
 
-    /// Gives back what a large answer has needed.
-    pub fn rest(&mut self) {
+    /// Releases the memory that a large response needed.
+    pub fn shrink_buffer(&mut self) {
         if self.buffer.is_empty() && self.buffer.try_reclaim(CONSOLE_IDLE_BUFFER_BYTES) {
             self.buffer = BytesMut::new();
         }
     }
 
-    /// Written in place: pgwire's message would be a second copy of each row.
+    /// Writes a DataRow directly into the buffer; pgwire's message type would copy each row a second time.
     fn row(&mut self, values: &[Option<Bytes>]) {
         let bytes: usize = values.iter().map(|value| 4 + value.as_ref().map_or(0, |value| value.len())).sum();
         self.is_broken |= i32::try_from(6 + bytes).is_err();
@@ -91,21 +91,21 @@ impl<W: Writer> Client for Output<W> {
             Reply::Starting { .. } => {}
             Reply::Fields(fields, formats) => self.describe(Some(fields), formats),
             Reply::Row(values) => self.row(values),
-            Reply::CopyBegins { columns, is_binary } => {
+            Reply::CopyOut { columns, is_binary } => {
                 self.put(&CopyOutResponse::new(is_binary.into(), columns as i16, vec![is_binary.into(); columns]));
             }
-            Reply::CopyWanted { columns, is_binary } => {
+            Reply::CopyIn { columns, is_binary } => {
                 self.put(&CopyInResponse::new(is_binary.into(), columns as i16, vec![is_binary.into(); columns]));
             }
             Reply::CopyData(data) => self.put(&CopyData::new(data.into())),
-            Reply::CopyEnds => self.put(&CopyDone::new()),
+            Reply::CopyDone => self.put(&CopyDone::new()),
             Reply::Complete(tag) => self.put(&CommandComplete::new(tag.into())),
             Reply::Suspended => self.put(&PortalSuspended::new()),
             Reply::Empty => self.put(&EmptyQueryResponse::new()),
-            Reply::Notice(severity, notice) => self.put(&NoticeResponse::new(told(severity, notice))),
-            Reply::Error(error) => self.put(&ErrorResponse::new(told("ERROR", error))),
-            Reply::Setting(name, value) => self.put(&ParameterStatus::new(name.into(), terminable(value))),
-            Reply::Ready(letter) => self.put(&ReadyForQuery::new(match letter {
+            Reply::Notice(severity, notice) => self.put(&NoticeResponse::new(error_fields(severity, notice))),
+            Reply::Error(error) => self.put(&ErrorResponse::new(error_fields("ERROR", error))),
+            Reply::Setting(name, value) => self.put(&ParameterStatus::new(name.into(), escape_nul(value))),
+            Reply::Ready(status) => self.put(&ReadyForQuery::new(match status {
                 b'T' => TransactionStatus::Transaction,
                 b'E' => TransactionStatus::Error,
                 _ => TransactionStatus::Idle,
@@ -119,33 +119,33 @@ impl<W: Writer> Client for Output<W> {
 
     async fn flush(&mut self) -> Result {
         while !self.is_broken && !self.buffer.is_empty() {
-            self.is_broken = !matches!(timeout(CONSOLE_STALL, self.io.write_buf(&mut self.buffer)).await, Ok(Ok(1..)));
+            self.is_broken = !matches!(timeout(CONSOLE_STALL_TIMEOUT, self.io.write_buf(&mut self.buffer)).await, Ok(Ok(1..)));
         }
-        self.is_broken = self.is_broken || !matches!(timeout(CONSOLE_STALL, self.io.flush()).await, Ok(Ok(())));
+        self.is_broken = self.is_broken || !matches!(timeout(CONSOLE_STALL_TIMEOUT, self.io.flush()).await, Ok(Ok(())));
         if self.is_broken { Err(SqlError::new("08006", "the client is gone, or takes no answers")) } else { Ok(()) }
     }
 
     async fn copy_data(&mut self) -> Result<Option<Bytes>> {
         self.flush().await?;
         loop {
-            let (ask, next) = oneshot::channel();
-            drop(self.asks.as_ref().map(|asks| asks.try_send(ask)));
-            let next = timeout(CONSOLE_STALL, next).await.ok().and_then(Result::ok);
+            let (reply, next) = oneshot::channel();
+            drop(self.frame_requests.as_ref().map(|requests| requests.try_send(reply)));
+            let next = timeout(CONSOLE_STALL_TIMEOUT, next).await.ok().and_then(Result::ok);
             match next.ok_or_else(|| SqlError::new("08006", "the rest of the COPY does not come"))?.1? {
                 Sent::CopyData(data) => return Ok(Some(data.data)),
                 Sent::CopyDone(_) => return Ok(None),
                 Sent::CopyFail(fail) => {
                     return Err(SqlError::new("57014", format!("COPY from stdin failed: {:.200}", fail.message)));
                 }
-                // Drivers send them before they know that the statement is a COPY.
+                // Drivers send these before they know that the statement is a COPY.
                 Sent::Sync(_) | Sent::Flush(_) => {}
-                _ => return Err(violation("unexpected message during COPY from stdin")),
+                _ => return Err(protocol_violation("unexpected message during COPY from stdin")),
             }
         }
     }
 }
 
-fn told(severity: &str, error: &SqlError) -> Vec<(u8, String)> {
+fn error_fields(severity: &str, error: &SqlError) -> Vec<(u8, String)> {
     let position = error.position.map(|position| position.to_string());
     let fields = [
         (b'S', Some(severity)),
@@ -157,10 +157,10 @@ fn told(severity: &str, error: &SqlError) -> Vec<(u8, String)> {
         (b'P', position.as_deref()),
         (b'R', error.routine()),
     ];
-    fields.into_iter().filter_map(|(kind, text)| Some((kind, terminable(text?)))).collect()
+    fields.into_iter().filter_map(|(kind, text)| Some((kind, escape_nul(text?)))).collect()
 }
 
-/// A zero byte would end the string early, and the rest be taken for what follows.
-fn terminable(text: &str) -> String {
+/// Escapes zero bytes, which would terminate the string early and make the rest look like the next field.
+fn escape_nul(text: &str) -> String {
     text.replace('\0', "\\0")
 }

@@ -1,10 +1,10 @@
-//! From a new connection to its session: TLS, cancel requests, the password.
+//! Connection startup: TLS, cancel requests and password authentication.
 
-use super::input::{Input, violation};
+use super::input::{Input, protocol_violation};
 use super::output::{Output, Writer};
 use crate::access::{Peer, Verifier};
 use crate::console::Console;
-use crate::console::door::{Connection, Door};
+use crate::console::auth::{Connection, Authenticator};
 use crate::console::error::{Result, SqlError};
 use crate::console::session::{Client, Login, Reply, Session};
 use crate::console::values::utf8;
@@ -21,27 +21,27 @@ use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// What stands in place of the protocol's version in a cancel request.
+/// The code that a cancel request has in place of the protocol version.
 const CANCEL: i32 = 80_877_102;
 /// The first byte of a TLS handshake.
 const TLS: u8 = 0x16;
 const ALPN: &str = "postgresql";
 const SCRAM: &str = "SCRAM-SHA-256";
 
-/// A connection whose encryption is settled, with the packet that followed.
-pub struct Arrival<S> {
+/// A connection whose encryption has been negotiated, with the packet that followed.
+pub struct Accepted<S> {
     pub connection: S,
     pub peer: Peer,
     pub packet: Result<BytesMut>,
     pub is_encrypted: bool,
 }
 
-/// Exactly one packet is read, so nothing that was sent before TLS is taken for what came within it.
+/// Reads exactly one packet, so that plaintext sent before the TLS handshake is never mistaken for encrypted data.
 pub async fn packet(io: &mut (impl AsyncRead + Unpin)) -> Result<BytesMut> {
-    let incomplete = |_| violation("incomplete startup packet");
+    let incomplete = |_| protocol_violation("incomplete startup packet");
     let length = io.read_u32().await.map_err(incomplete)?;
     if !(8..=CONSOLE_STARTUP_BYTES_MAX).contains(&(length as usize)) {
-        return Err(violation("invalid length of startup packet").with_hint("This port speaks PostgreSQL's protocol."));
+        return Err(protocol_violation("invalid length of startup packet").with_hint("This port speaks PostgreSQL's protocol."));
     }
     let mut packet = BytesMut::zeroed(length as usize);
     (&mut packet[..]).put_u32(length);
@@ -49,28 +49,28 @@ pub async fn packet(io: &mut (impl AsyncRead + Unpin)) -> Result<BytesMut> {
     Ok(packet)
 }
 
-pub async fn arrive(door: &Door, mut tcp: TcpStream, address: SocketAddr) -> Option<Arrival<Connection>> {
+pub async fn accept(authenticator: &Authenticator, mut tcp: TcpStream, address: SocketAddr) -> Option<Accepted<Connection>> {
     let mut first = [0];
     let mut wants_tls = tcp.peek(&mut first).await.ok()? == 1 && first == [TLS];
-    // A client may ask for each kind of encryption once.
+    // A client may request each kind of encryption once.
     let mut requests = 0;
     while !wants_tls {
         let packet = packet(&mut tcp).await;
         let is = |request: fn(&[u8]) -> bool| requests < 2 && packet.as_ref().is_ok_and(|packet| request(packet));
         if !is(SslRequest::is_ssl_request_packet) && !is(GssEncRequest::is_gss_enc_request_packet) {
-            let (connection, peer) = door.plain(tcp, address);
-            return Some(Arrival { connection, peer, packet, is_encrypted: false });
+            let (connection, peer) = authenticator.accept_plain(tcp, address);
+            return Some(Accepted { connection, peer, packet, is_encrypted: false });
         }
-        wants_tls = is(SslRequest::is_ssl_request_packet) && door.has_tls();
+        wants_tls = is(SslRequest::is_ssl_request_packet) && authenticator.has_tls();
         tcp.write_all(if wants_tls { b"S" } else { b"N" }).await.ok()?;
         requests += 1;
     }
-    let (mut connection, peer) = door.secure(tcp, address, ALPN).await?;
-    Some(Arrival { packet: packet(&mut connection).await, connection, peer, is_encrypted: true })
+    let (mut connection, peer) = authenticator.accept_tls(tcp, address, ALPN).await?;
+    Some(Accepted { packet: packet(&mut connection).await, connection, peer, is_encrypted: true })
 }
 
-/// The number and the secret of the session that a packet wants to cancel.
-pub fn cancelled(mut packet: &[u8]) -> Option<(i32, i32)> {
+/// If the packet is a cancel request, returns the target session's process ID and secret key.
+pub fn cancel_request(mut packet: &[u8]) -> Option<(i32, i32)> {
     (packet.len() == 16 && packet.get_i64() as i32 == CANCEL).then(|| (packet.get_i32(), packet.get_i32()))
 }
 
@@ -94,15 +94,15 @@ pub async fn log_in<R: AsyncRead + Unpin, W: Writer>(
     }
     let mut settings = options(&take("options").unwrap_or_default())?;
     settings.extend(startup.parameters);
-    if console.door.asks_password(&peer)? {
-        let fits = scram(console.door.verifier(&user).await, input, output).await?;
-        peer = console.door.after_password(&peer, &user, fits)?;
+    if console.authenticator.requires_password(&peer)? {
+        let is_valid = scram(console.authenticator.verifier(&user).await, input, output).await?;
+        peer = console.authenticator.finish_password_login(&peer, &user, is_valid)?;
     }
     output.put(&Authentication::Ok);
     let (mut session, warnings) = Session::open(console, Login { peer, user, database }, &settings)?;
     warnings.iter().for_each(|warning| output.push(Reply::Notice("WARNING", warning)));
     session.report_settings(output);
-    let (pid, secret) = session.key();
+    let (pid, secret) = session.cancel_key();
     output.put(&BackendKeyData::new(pid, SecretKey::I32(secret)));
     session.ready(output);
     output.flush().await.map(|()| session)
@@ -114,18 +114,18 @@ fn startup(mut packet: BytesMut) -> Result<Startup> {
         return Err(SqlError::new("0A000", format!("unsupported frontend protocol {major}: the server supports 3")));
     }
     packet[8..].split(|byte| *byte == 0).try_for_each(|text| utf8(text).map(drop))?;
-    let is_whole = packet.ends_with(&[0]);
+    let is_terminated = packet.ends_with(&[0]);
     let startup = Startup::decode(&mut packet, &DecodeContext::default()).ok().flatten();
-    startup.filter(|_| is_whole).ok_or_else(|| violation("invalid startup packet layout"))
+    startup.filter(|_| is_terminated).ok_or_else(|| protocol_violation("invalid startup packet layout"))
 }
 
-/// The settings in `-c name=value --name=value`, where a backslash keeps a space.
+/// Parses the settings in `-c name=value --name=value`. A backslash escapes a space.
 fn options(text: &str) -> Result<Vec<(String, String)>> {
-    let (mut words, mut word, mut letters) = (Vec::new(), String::new(), text.chars().chain([' ']));
-    while let Some(letter) = letters.next() {
-        match letter {
-            '\\' => word.extend(letters.next()),
-            _ if !letter.is_ascii_whitespace() => word.push(letter),
+    let (mut words, mut word, mut chars) = (Vec::new(), String::new(), text.chars().chain([' ']));
+    while let Some(c) = chars.next() {
+        match c {
+            '\\' => word.extend(chars.next()),
+            _ if !c.is_ascii_whitespace() => word.push(c),
             _ if word.is_empty() || word == "-c" => {}
             _ => words.push(std::mem::take(&mut word)),
         }
@@ -139,35 +139,35 @@ fn options(text: &str) -> Result<Vec<(String, String)>> {
     words.iter().chain(Some(&word).filter(|word| !word.is_empty())).map(setting).collect()
 }
 
-/// Whether the client knows the password.
+/// Runs the SCRAM exchange, and returns whether the client knows the password.
 async fn scram<R: AsyncRead + Unpin, W: Writer>(
     Verifier { iterations, salt, stored_key, server_key }: Verifier,
     input: &mut Input<R>,
     output: &mut Output<W>,
 ) -> Result<bool> {
-    let malformed = |_| violation("malformed SCRAM message");
+    let malformed = |_| protocol_violation("malformed SCRAM message");
     let secret =
         ScramSecret::Verifier { salt, iterations, stored_key: stored_key.into(), server_key: server_key.into() };
     output.put(&Authentication::SASL(vec![SCRAM.into()]));
-    let first = answer(input, output).await?.into_sasl_initial_response().map_err(malformed)?;
+    let first = read_password_message(input, output).await?.into_sasl_initial_response().map_err(malformed)?;
     if first.auth_method != SCRAM {
-        return Err(violation("client selected an invalid SASL authentication mechanism"));
+        return Err(protocol_violation("client selected an invalid SASL authentication mechanism"));
     }
-    let begun = ScramServerAuth::new().on_client_first_message_with_secret(&first.data.unwrap_or_default(), secret);
-    let (challenge, waiting) = begun.map_err(malformed)?;
+    let started = ScramServerAuth::new().on_client_first_message_with_secret(&first.data.unwrap_or_default(), secret);
+    let (challenge, waiting) = started.map_err(malformed)?;
     output.put(&Authentication::SASLContinue(challenge.into()));
-    let proof = answer(input, output).await?.into_sasl_response().map_err(malformed)?;
+    let proof = read_password_message(input, output).await?.into_sasl_response().map_err(malformed)?;
     let signature = waiting.on_client_final_message(&proof.data);
     Ok(signature.map(|signature| output.put(&Authentication::SASLFinal(signature.into()))).is_ok())
 }
 
-async fn answer<R: AsyncRead + Unpin, W: Writer>(
+async fn read_password_message<R: AsyncRead + Unpin, W: Writer>(
     input: &mut Input<R>,
     output: &mut Output<W>,
 ) -> Result<PasswordMessageFamily> {
     output.flush().await?;
     match input.next(CONSOLE_STARTUP_BYTES_MAX).await? {
-        Some((_, Ok(PgWireFrontendMessage::PasswordMessageFamily(answer)))) => Ok(answer),
-        _ => Err(violation("expected SASL response")),
+        Some((_, Ok(PgWireFrontendMessage::PasswordMessageFamily(message)))) => Ok(message),
+        _ => Err(protocol_violation("expected SASL response")),
     }
 }

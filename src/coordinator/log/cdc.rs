@@ -1,58 +1,58 @@
-//! What the log keeps of a CDC service beside its records. `state/generation.rs` and `state/disputes.rs` have the rules.
+//! Log items about a CDC service, other than its records. `state/generation.rs` and `state/disputes.rs` have the rules.
 
 use crate::record::{HybridTime, OpId, SourceTabletId, SourceTransactionId, TableId};
 use serde::{Deserialize, Serialize};
 
-/// One thing that the log says of a source with a common clock.
+/// A log item about a source with a common clock.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub enum CdcItem {
-    /// Every stream below this number leaves; the others subscribe, and are shown with a copy.
+    /// Every stream with an ID less than `first` leaves; the others subscribe, and become visible with a copy.
     GenerationBegun {
         first: SourceTabletId,
     },
-    /// A stream carries all of every transaction that commits above this time.
+    /// A stream completely carries every transaction that commits after this time.
     Subscribed {
         since: HybridTime,
     },
-    /// Every stream copies at this time: these tables, or all that it has while a generation joins.
+    /// Every stream copies its rows as of this time: these tables, or all of its tables while a generation is joining.
     CopyNamed {
         time: HybridTime,
         tables: Vec<String>,
     },
-    /// The stream's tables of that copy are all in the log.
+    /// All of the stream's tables for the current copy are recorded in the log.
     CopyListed {
         stream: SourceTabletId,
     },
-    /// Readers see the copy from this entry and time on.
+    /// The copy is visible from this entry and time on.
     CopyShown {
         time: HybridTime,
     },
-    /// A replica tablet passes over a write of the generation before: nobody reads until the next one is shown.
+    /// A replica tablet skips a write of the previous generation: no reads are served until the next generation is visible.
     WriteLost,
-    /// The service named a tablet that the configuration does not.
+    /// The service announced a tablet that is not in the configuration.
     Adopted {
         name: String,
         adoption: Adoption,
     },
-    /// The stream's tablet holds no rows any more, and was never read: these have them.
+    /// The stream's tablet was never read and no longer contains rows; its successors have them.
     Retired {
         stream: SourceTabletId,
         successors: Vec<SourceTabletId>,
     },
-    /// A stream went on in another history: safe time waits until each of these has asked its service anew.
+    /// A stream continued in another history: safe time waits until each of these streams has checked with its service again.
     Doubted {
         streams: Vec<SourceTabletId>,
     },
-    /// The stream's service still has all that was taken.
+    /// The stream's service still has everything that was consumed from it.
     Confirmed {
         stream: SourceTabletId,
     },
     Disputed(Dispute),
-    /// An operator gave the transaction up: it is aborted, whatever its records say.
+    /// An operator skipped the transaction: it is aborted regardless of its records.
     GivenUp {
         transaction: SourceTransactionId,
     },
-    /// The highest version that the service has given a table, and the log's version of those columns: it has them now.
+    /// The highest version that the service has assigned to a table, and the log's version of those columns, which are now current.
     Columns {
         table: TableId,
         source_version: u32,
@@ -60,22 +60,22 @@ pub enum CdcItem {
     },
 }
 
-/// How a stream came that no configuration names.
+/// The origin of a stream that is not in any configuration.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub struct Adoption {
-    /// Whoever pulls this stream of the configuration pulls the adopted one, too.
+    /// The configured stream whose process also pulls the adopted one.
     pub root: String,
-    /// The stream's number, if it came while records were read: then other streams wrote its older rows.
+    /// The stream's ID, if it appeared while records were being read. In that case other streams wrote its older rows.
     pub child: Option<SourceTabletId>,
 }
 
-/// A report was refused for what it says of one transaction.
+/// A report that was rejected because of its facts about one transaction.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub struct Dispute {
     pub stream: SourceTabletId,
     pub transaction: SourceTransactionId,
-    /// Where the refused record stands.
+    /// The position of the rejected record.
     pub at: OpId,
-    /// The stream's writes of the transaction that the replica tablets hold, where its Applying record has come.
+    /// How many of the stream's writes for the transaction the replica tablets store, if its Applying record has arrived.
     pub stored: Option<u64>,
 }

@@ -1,7 +1,6 @@
-//! What stands in the transaction log: facts and decisions, ids, counts, tablets and times, never rows.
+//! The entries of the transaction log: facts and decisions, IDs, counts, tablets and times, but never rows.
 //!
-//! State is a pure fold over the items of the entries in order ([`crate::coordinator::State`]). An item's meaning must not depend on
-//! anything but the fold's state: not on a clock, not on the process that folds it.
+//! The state is a pure function of the entries' items, applied in order ([`crate::coordinator::State`]). An item's meaning must depend only on that state: not on a clock, and not on the process that applies it.
 
 use super::{CdcItem, IncidentItem, LocalItem, PublishedTable, Report};
 use crate::record::codec::{self, CodecError};
@@ -11,29 +10,28 @@ use crate::record::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The version byte of entries. Raise it when an older build could misread what is written.
+/// The version byte of entries. Increase it when an older build could misread what is written.
 pub const FORMAT_VERSION: u8 = 4;
 
 /// How a transaction ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub enum Outcome {
-    /// It becomes visible at this hybrid time.
+    /// The transaction becomes visible at this hybrid time.
     Commit(HybridTime),
     Abort,
 }
 
-/// The hash ranges of keys, one a replica tablet: tablet `i` of `n` holds the keys whose 64-bit hash falls in the `i`th
-/// of `n` equal parts, or an explicit key range where the configuration gives one.
+/// The assignment of keys to replica tablets: tablet `i` of `n` stores the keys whose 64-bit hash falls in the `i`th of `n` equal ranges, or an explicit key range if the configuration specifies one.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Default, Serialize, Deserialize)]
 pub struct TabletMap {
-    /// Counts up with every change; 0 is the empty map.
+    /// Incremented with every change; 0 is the empty map.
     pub version: u64,
     /// The tablets in order, with their names.
     pub tablets: Vec<MappedTablet>,
 }
 
 impl TabletMap {
-    /// A tablet's name in the configuration.
+    /// Returns a tablet's name in the configuration.
     #[must_use]
     pub fn name(&self, tablet: ReplicaTabletId) -> &str {
         self.tablets.iter().find(|t| t.id == tablet).map_or("?", |t| &t.name)
@@ -46,71 +44,70 @@ pub struct MappedTablet {
     pub id: ReplicaTabletId,
     /// Its name in the configuration.
     pub name: String,
-    /// The first key it holds, where the map is cut by key ranges instead of hashes; `None` throughout means hashes.
+    /// The tablet's first key, if the map is partitioned by key range. `None` for all tablets means hash partitioning.
     pub from_key: Option<Vec<u8>>,
 }
 
 /// How transactions of this log are decided. Fixed by the log's first entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Default, Serialize, Deserialize)]
 pub enum CommitOrder {
-    /// The source has a common clock: decided when the gate opens, at the source's commit time.
+    /// The source has a common clock: a transaction is decided when its gate opens, at the source's commit time.
     #[default]
     CommonClock,
-    /// No common clock: the largest consistent cut is decided, again and again.
+    /// No common clock: the largest consistent cut is decided, repeatedly.
     Ordered,
-    /// No common clock: decided when the gate opens; two writes of one key are never reordered.
+    /// No common clock: a transaction is decided when its gate opens; two writes of one key are never reordered.
     Atomic,
 }
 
-/// A start fence: no stream shows anything before it has passed its part.
+/// A start fence: nothing from a stream becomes visible before the stream has passed its part of the fence.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub struct Fence {
-    /// For each stream: the flush position read after the last slot stood and before `prepared` was read. What ends at or
-    /// below it had ended before, so it is another use of its id.
+    /// Each stream's flush position, read after the last slot was created and before `prepared` was read. A branch that ends at or before this position had already ended, so it is a different use of its ID.
     pub before: Vec<(SourceTabletId, OpId)>,
-    /// What was prepared on each server then, as its stream names transactions; one for each prepared branch.
+    /// The branches that were prepared on each server at that time, by the transaction IDs that its stream uses.
     pub prepared: Vec<(SourceTabletId, SourceTransactionId)>,
-    /// For each stream: the flush position read after that.
+    /// Each stream's flush position, read after `prepared`.
     pub positions: Vec<(SourceTabletId, OpId)>,
 }
 
 impl Fence {
-    /// The stream's flush position read before the list.
+    /// Returns the stream's flush position from before the prepared transactions were listed.
     #[must_use]
     pub fn before_of(&self, stream: SourceTabletId) -> OpId {
         self.before.iter().find(|(s, _)| *s == stream).map_or(OpId::ZERO, |(_, at)| *at)
     }
 }
 
-/// One thing that the log says.
+/// One item of a log entry.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub enum Item {
-    /// A new owner took the log. First item of its first entry.
+    /// A new owner acquired the log. The first item of that owner's first entry.
     Opened {
         epoch: Epoch,
         owner: String,
-        /// How far the source servers' clocks may differ, from here on.
+        /// The maximum difference between the source servers' clocks, from this item on.
         clock_skew_micros: u64,
     },
-    /// The first item of a log: how it decides.
+    /// The first item of a log: sets how transactions are decided.
     Created {
-        /// `untorn log` prints this field by its name, which is that of the key `replica.release`.
+        /// `untorn log` prints this field's name, which matches the configuration key `replica.release`.
         release: CommitOrder,
     },
-    /// The key → tablet map from here on.
+    /// The key → tablet map from this item on.
     Map(TabletMap),
     StreamJoined {
         stream: SourceTabletId,
         /// Its name in the configuration.
         name: String,
-        /// Its safe time counts from here; never below safe time.
+        /// The stream's initial safe time; never before the replica's safe time.
         at: HybridTime,
     },
-    /// A stream left for good (`source drop`, a split's parent).
+    /// A stream left permanently (`source drop`, or the parent of a split).
     StreamLeft {
         stream: SourceTabletId,
     },
-    /// A puller opened a stream; lower epochs are refused from here on.
+    /// A puller opened a stream; lower epochs are rejected from this item on.
     PullerOpened {
         stream: SourceTabletId,
         epoch: Epoch,
@@ -124,11 +121,11 @@ pub enum Item {
         version: u32,
         columns: Vec<Column>,
     },
-    /// The stream's slot stands: it carries every transaction that commits above this position.
+    /// The stream's slot exists: it carries every transaction that commits after `start`.
     Slot {
         stream: SourceTabletId,
         start: OpId,
-        /// What tells this server from another that took its place (PostgreSQL's system identifier), for `check`.
+        /// Distinguishes this server from a replacement (PostgreSQL's system identifier), for `check`.
         identity: String,
     },
     /// The initial copy of a table from a stream's server.
@@ -136,107 +133,105 @@ pub enum Item {
         stream: SourceTabletId,
         /// `schema.table`.
         table: String,
-        /// How far it is.
+        /// The progress of the copy.
         state: CopyState,
     },
     /// A start fence was taken.
     Fence(Fence),
-    /// These of the fence's list are gone from `pg_prepared_xacts`: resolved once the stream has passed the position, even
-    /// if they never showed in it (a prepared transaction without changes does not).
+    /// These transactions from the fence's list are no longer in `pg_prepared_xacts`. They are resolved once the stream has passed `position`, even if they never appeared in it (a prepared transaction without changes does not).
     FenceResolved {
         stream: SourceTabletId,
         transactions: Vec<SourceTransactionId>,
-        /// A flush position read after they were gone.
+        /// A flush position read after they had disappeared.
         position: OpId,
     },
-    /// Positions of all servers, read after everything in the log at or below `begun_after` had happened.
+    /// The positions of all servers, read after everything in the log up to and including `begun_after` had happened.
     Round {
-        /// The log position that was durable when the reading began.
+        /// The log position that was durable when the round started.
         begun_after: LogPosition,
         /// The flush position of each stream's server.
         positions: Vec<(SourceTabletId, OpId)>,
     },
     Report(Report),
-    /// The decision on a transaction. The first for a transaction wins; one for a transaction that the fold does not
-    /// hold open counts for nothing.
+    /// The decision on a transaction. The first decision wins; a decision on a transaction that is not open has no effect.
     Decision {
         transaction: TransactionId,
         outcome: Outcome,
     },
-    /// A replica tablet has durably applied every decision at or below this position.
+    /// A replica tablet has durably applied every decision up to and including this position.
     Applied {
         tablet: ReplicaTabletId,
         through: LogPosition,
     },
-    /// Reads at this time are complete for whoever has applied the log up to this entry.
+    /// Reads at this time are complete at any tablet that has applied the log up to this entry.
     SafeTime {
-        /// The time; it only rises.
+        /// The safe time, which never decreases.
         time: HybridTime,
     },
-    /// A copy of a table is asked for, while the stream runs.
+    /// A copy of a table is requested while the stream is running.
     CopyAsked {
         stream: SourceTabletId,
         /// `schema.table`.
         table: String,
-        /// It may begin once everything is decided that committed in the stream at or below this position.
+        /// The copy may start once every transaction that committed in the stream at or before this position is decided.
         after: OpId,
     },
-    /// How the stream's server describes a table of its publication, from here on.
+    /// The server's description of a table in the stream's publication, from this item on.
     Published {
         stream: SourceTabletId,
         table: PublishedTable,
     },
-    /// Under which relation and version of its columns the stream speaks of a table, from here on.
+    /// The relation and column version under which the stream sends a table's changes, from this item on.
     Spoken {
         stream: SourceTabletId,
         /// `schema.table`.
         table: String,
-        /// What tells it from another table of that name.
+        /// The relation's OID, which distinguishes it from another table of the same name.
         relation: u32,
         /// The version of the columns.
         version: u32,
     },
-    /// From this entry and time on nothing that this stream brought of the table is seen, until a copy is shown.
+    /// From this entry and time on, this stream's rows of the table are hidden until a copy becomes visible.
     CopyHidden {
         stream: SourceTabletId,
         /// `schema.table`.
         table: String,
         time: HybridTime,
-        /// It left the publication: nothing more is known of it.
+        /// Whether the table left the publication. If so, its state is removed.
         gone: bool,
     },
-    /// From this entry and time on the rows of the copy with this base are seen, and what the stream brought above it.
+    /// From this entry and time on, the rows of the copy with this base are visible, as are the stream's writes after the base.
     CopyShown {
         stream: SourceTabletId,
         /// `schema.table`.
         table: String,
-        /// The hybrid time at which the copied rows stand.
+        /// The hybrid time assigned to the copied rows.
         base: HybridTime,
         time: HybridTime,
     },
-    /// From here on rounds ask this stream's server, too: its tables are copied.
+    /// The stream's tables are copied, so discovery rounds include its server from this item on.
     StreamCounted {
         stream: SourceTabletId,
     },
-    /// The start fence of streams that join.
+    /// The start fence for joining streams.
     JoinFence {
         streams: Vec<SourceTabletId>,
         /// The fence, over all servers.
         fence: Fence,
     },
-    /// The stream has joined: its tables are shown from this entry and time on.
+    /// The stream has joined: its tables are visible from this entry and time on.
     StreamShown {
         stream: SourceTabletId,
         time: HybridTime,
     },
-    /// Every server of a replica tablet of several has prepared this release: it is committed there, whatever happens.
+    /// Every server of a multi-server replica tablet has prepared this joint commit, so it will be committed on all of them.
     Released {
         tablet: ReplicaTabletId,
-        release: ReleaseId,
-        /// It shows the decisions at or below this position.
+        release: JointCommitId,
+        /// The joint commit makes the decisions up to and including this position visible.
         through: LogPosition,
     },
-    /// How the stream's publication sends a table, from here on.
+    /// How the stream's publication sends a table, from this item on.
     Scoped {
         stream: SourceTabletId,
         /// `schema.table`.
@@ -245,53 +240,52 @@ pub enum Item {
         scope: String,
     },
     Cdc(CdcItem),
-    /// The decision to commit transactions that wait for each other. The replica applies them as one, under the first one's id.
+    /// The decision to commit transactions that wait for each other. The replica applies them as one, under the first one's ID.
     CommittedTogether {
         transactions: Vec<TransactionId>,
         time: HybridTime,
     },
-    /// Marked transactions are numbered as they are first heard of. Those up to this number wait for no more parts.
+    /// Marked transactions are numbered in order of first arrival. Those up to this number stop waiting for missing parts.
     PartsGivenUp {
         upto: u64,
     },
     Local(LocalItem),
     Incident(IncidentItem),
-    /// Every source has this version of a table's columns now, although no stream may have sent a change under it.
+    /// Every source now has this version of a table's columns, even if no stream has sent a change under it yet.
     CurrentColumns {
         table: TableId,
         version: u32,
     },
 }
 
-/// A release: what the servers of one replica tablet commit together. Never given out twice.
+/// Identifies a joint commit: what the servers of one replica tablet commit together. Never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Serialize, Deserialize)]
-pub struct ReleaseId {
-    /// The owner that prepares it.
+pub struct JointCommitId {
+    /// The epoch of the owner that prepares it.
     pub epoch: Epoch,
-    /// The owner's count of its attempts, from 1.
+    /// The owner's attempt counter, starting at 1.
     pub number: u64,
 }
 
-/// How far the initial copy of one table is.
+/// The progress of one table's initial copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub enum CopyState {
-    /// Asked for; set by the leader when it hears of a table without a copy, waited for by the copier.
+    /// Requested. Set by the leader when it learns of a table without a copy; the copier waits for this state.
     Pending,
-    /// Set when the copier begins an attempt: rows of earlier attempts do not count. Waited for by nobody: a copier that
-    /// finds it begins again.
+    /// Set when the copier starts an attempt; rows of earlier attempts are ignored. A copier that finds this state does not wait, but starts a new attempt.
     Running {
-        /// The hybrid time at which the rows stand: above every time in the log when it was named.
+        /// The hybrid time assigned to the copied rows: after every time that was in the log when it was chosen.
         base: HybridTime,
-        /// Transactions whose commit lies at or below this position are in the copy; zero before the snapshot was taken.
+        /// Transactions that committed at or before this position are in the copy; zero until the snapshot is taken.
         snapshot: OpId,
     },
-    /// Set by the copier when every row is durable; waits to be shown.
+    /// Set by the copier when every row is durable. The copy then waits to be made visible.
     Done {
         /// The base of the attempt that finished.
         base: HybridTime,
-        /// Transactions whose commit lies at or below this position are in the copy.
+        /// Transactions that committed at or before this position are in the copy.
         snapshot: OpId,
-        /// How many rows it brought.
+        /// The number of rows copied.
         rows: u64,
     },
 }
@@ -300,27 +294,21 @@ pub enum CopyState {
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Default, Serialize, Deserialize)]
 pub struct Entry {
     pub epoch: Epoch,
-    /// The position that it must get. In a total-order log the fold counts it only there.
+    /// The position at which the entry must be stored. In a total-order log, replay accepts it only at that position.
     pub position: LogPosition,
-    /// The owner's clock when it began the entry: what the fold knows of time.
+    /// The owner's clock when it started the entry: the state's only source of time.
     pub time: HybridTime,
-    /// What it says, in order.
+    /// The items, in order.
     pub items: Vec<Item>,
 }
 
 impl Entry {
-    /// The entry's bytes for the log.
-    ///
-    /// # Errors
-    /// See [`codec::encode`].
+    /// Encodes the entry for the log.
     pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
         codec::encode(FORMAT_VERSION, self)
     }
 
-    /// Reads an entry back.
-    ///
-    /// # Errors
-    /// See [`codec::decode`].
+    /// Decodes an entry.
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         codec::decode(FORMAT_VERSION, bytes)
     }

@@ -1,98 +1,95 @@
-//! Facts: what a puller reports of its stream, and what the log keeps of it. Rows never come here.
+//! Facts: what a puller reports about its stream, and the log stores. They never contain rows.
 
 use crate::record::{BranchId, Epoch, HybridTime, Marker, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId};
 use serde::{Deserialize, Serialize};
 
-/// An involved source tablet of a Commit record, by the log's number.
+/// A source tablet that a Commit record lists as involved, identified by its ID in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub struct InvolvedStream {
     pub stream: SourceTabletId,
-    /// How many Write records that stream carries of the transaction, where the source knows it.
+    /// How many Write records that stream carries for the transaction, if the source knows.
     pub records: Option<u64>,
 }
 
-/// Who is involved, as far as a Commit record says ([`crate::record::Involved`] with the log's numbers).
+/// The streams involved in a transaction, according to its Commit record ([`crate::record::Involved`] with the log's IDs).
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub enum Involvement {
     /// The record lists them.
     Listed(Vec<InvolvedStream>),
     /// Only the stream that carries the record.
     OnlyThisStream,
-    /// Found out by discovery: whoever had prepared a branch when the first COMMIT PREPARED was seen.
+    /// Determined by discovery: every server that had prepared a branch when the first COMMIT PREPARED was seen.
     Discovered,
 }
 
-/// One fact of one stream. Facts of a stream are reported in stream order; what they say may be said twice.
+/// One fact about one stream. A stream's facts are reported in stream order, and may repeat earlier information.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub enum Fact {
     /// The source began a transaction; this stream will carry its Commit or Aborted record.
     Created {
         transaction: SourceTransactionId,
-        /// Where the record stands.
+        /// The record's position.
         at: OpId,
     },
-    /// The transaction was alive at this place.
+    /// The transaction was still running at this point in the stream.
     Pending { transaction: SourceTransactionId },
-    /// Records of a branch were taken: all of them are durable at the named replica tablets.
+    /// Records of a branch were received, and all of them are durable at the listed replica tablets.
     Branch {
-        /// Which transaction it belongs to, as the stream says.
+        /// The transaction that the branch belongs to, according to the stream.
         transaction: SourceTransactionId,
         /// Where the branch opened in this stream.
         opened: OpId,
-        /// How many Write records of it this report covers, stored now or before.
+        /// How many of the branch's Write records this report covers, whether stored now or earlier.
         records: u64,
-        /// The replica tablets that hold writes of it, by this report.
+        /// The replica tablets that store the branch's writes covered by this report.
         tablets: Vec<ReplicaTabletId>,
-        /// Earlier undecided branches that wrote one of its keys, as the tablets saw them (`release = "atomic"`). With a common
-        /// clock [`BranchId::every_earlier`], where it leaves out unchanged columns.
+        /// Earlier undecided branches that wrote one of its keys, as reported by the tablets (`release = "atomic"`). With a common clock: [`BranchId::every_earlier`] if the branch omits unchanged columns.
         after: Vec<BranchId>,
-        /// Set when the stream has now carried every record of the branch: its Applying record.
+        /// The branch's Applying record, set once the stream has carried all of the branch's records.
         applying: Option<ApplyingFact>,
     },
-    /// The source committed the transaction. For a branch whose transaction has its Commit record already, only the
-    /// end of that branch.
+    /// The source committed the transaction. If the transaction already has its Commit record, this only ends the branch.
     Commit {
         transaction: SourceTransactionId,
-        /// The branch of this stream that it ends (PostgreSQL), by where it opened.
+        /// The branch of this stream that the record ends (PostgreSQL), identified by the position where it opened.
         branch: Option<OpId>,
-        /// Where the record stands.
+        /// The record's position.
         at: OpId,
         /// The source's commit time.
         time: HybridTime,
         involved: Involvement,
     },
-    /// The source aborted the transaction; with a branch, that branch only.
+    /// The source aborted the transaction or, if `branch` is set, only that branch.
     Aborted {
         transaction: SourceTransactionId,
-        /// The one branch of this stream that it ends (PostgreSQL), by where it opened.
+        /// The branch of this stream that the record ends (PostgreSQL), identified by the position where it opened.
         branch: Option<OpId>,
-        /// Where the record stands.
+        /// The record's position.
         at: OpId,
     },
     /// The stream's SafeTime record.
     SafeTime { time: HybridTime },
-    /// The source said that it does not know these transactions as running, at a point that this stream has passed:
-    /// their Commit record can no longer come by this stream (rule "aborts are facts").
+    /// The source reported that these transactions are not running, at a position that this stream has passed: their Commit record can no longer arrive on this stream (rule "aborts are facts").
     NotRunning { transactions: Vec<SourceTransactionId> },
-    /// The source tablet was split; its stream ends here and the children's streams go on.
+    /// The source tablet was split; its stream ends here and the children's streams continue.
     Split {
         children: Vec<SourceTabletId>,
-        /// Where the record stands.
+        /// The record's position.
         at: OpId,
     },
     /// An ordinary transaction is a part of a marked one. Its Commit record follows in the same report.
     Marked {
         transaction: SourceTransactionId,
-        /// Where the record stands: in the term of its commit.
+        /// The record's position, which has the same term as its commit.
         at: OpId,
         marker: Marker,
     },
-    /// The last commit at or below the report's checkpoint.
+    /// The last commit at or before the report's checkpoint.
     LastCommit(crate::record::LastCommit),
 }
 
 impl Fact {
-    /// The one transaction that it speaks of, and where in the stream.
+    /// Returns the transaction that the fact refers to, and its position in the stream.
     #[must_use]
     pub fn subject(&self) -> Option<(&SourceTransactionId, OpId)> {
         match self {
@@ -116,28 +113,27 @@ impl Fact {
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Default, Serialize, Deserialize)]
 pub struct ApplyingFact {
     pub at: OpId,
-    /// How many Write records the stream says it carried, where it counts them.
+    /// How many Write records the stream claims to have carried, if it counts them.
     pub records: Option<u64>,
-    /// When the branch was prepared (PostgreSQL), else zero.
+    /// When the branch was prepared (PostgreSQL), otherwise zero.
     pub prepared_at: HybridTime,
-    /// What the source will end the branch by, where that is not the transaction's id (a full gid).
+    /// The name under which the source will end the branch (a full gid), if it differs from the transaction's ID.
     pub label: Option<String>,
 }
 
-/// What a puller reports at once: the facts of a run of its stream, after all of it is durable at the replica tablets.
-/// It goes into the log in one entry, with its checkpoint.
+/// The facts of one run of a stream, which a puller reports once the whole run is durable at the replica tablets. The report is logged in one entry, together with its checkpoint.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Default, Serialize, Deserialize)]
 pub struct Report {
     pub stream: SourceTabletId,
-    /// The puller's epoch, given by the log.
+    /// The puller's epoch, assigned by the log.
     pub puller: Epoch,
-    /// The checkpoint that this report follows: the `upto` of the report before.
+    /// The checkpoint that this report follows: the `upto` of the previous report.
     pub follows: OpId,
-    /// The checkpoint that it moves to.
+    /// The new checkpoint.
     pub upto: OpId,
-    /// How far the stream is known to have come (a keepalive); zero where it did not say, else at or above `upto`.
+    /// The position that the stream is known to have reached (from a keepalive): zero if unknown, otherwise at least `upto`.
     pub head: OpId,
-    /// What was acknowledged to the source so far: it will never send it again.
+    /// The position acknowledged to the source so far; the source will never resend anything up to it.
     pub acknowledged: OpId,
     /// The highest position stored at each replica tablet that this run wrote to.
     pub stored: Vec<(ReplicaTabletId, OpId)>,

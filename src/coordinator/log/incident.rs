@@ -5,14 +5,14 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub enum IncidentItem {
-    /// The stream's server lacks a part of the history that was read from it.
+    /// The stream's server has lost part of the history that was read from it.
     Rewound { stream: SourceTabletId, message: String },
-    /// An operator has asked for its history to be checked again.
+    /// An operator has requested that the server's history be checked again.
     Resumed { stream: SourceTabletId },
     /// An operator has skipped a transaction that wrote to these tables.
     Skipped { transaction: String, tables: Vec<String> },
-    /// The incident of a stream's part of a table needs no more attention.
+    /// The incident for a stream's part of a table needs no more attention.
     TableClosed { stream: SourceTabletId, table: String },
-    /// Nor do the transactions that were shown in part.
+    /// The incident for partially visible transactions needs no more attention.
     PartialClosed,
 }

@@ -1,4 +1,4 @@
-//! What the log says of tables of one's own. Replica tablets are told the same items.
+//! Log items about local tables. Replica tablets receive the same items.
 
 use crate::record::{HybridTime, LocalHorizon, LocalTable, LocalTransactionId, ReplicaTabletId, TableId};
 use serde::{Deserialize, Serialize};
@@ -6,25 +6,25 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub enum LocalItem {
     Created(LocalTable),
-    /// From this time on the table has no rows, and no name.
+    /// From this time on the table has no rows, and its name is free.
     Dropped {
         table: TableId,
         time: HybridTime,
-        /// All of the map: their WALs carry it as one transaction.
+        /// All tablets of the map: their WALs carry the drop as one transaction.
         tablets: Vec<ReplicaTabletId>,
     },
     /// The decision to commit.
     Committed {
         transaction: LocalTransactionId,
         time: HybridTime,
-        /// How many provisional records each tablet holds of it, durably.
+        /// How many of the transaction's provisional records each tablet has stored durably.
         records: Vec<(ReplicaTabletId, u32)>,
     },
     Horizon(LocalHorizon),
 }
 
 impl LocalItem {
-    /// Whether a replica tablet is to hear of it.
+    /// Whether the item must be delivered to this replica tablet.
     #[must_use]
     pub fn concerns(&self, tablet: ReplicaTabletId) -> bool {
         match self {

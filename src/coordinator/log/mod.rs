@@ -1,4 +1,4 @@
-//! What the transaction log holds: facts and decisions, ids, counts, tablets and times, never rows.
+//! The contents of the transaction log: facts and decisions, IDs, counts, tablets and times, but never rows.
 
 mod cdc;
 mod distribution;
@@ -13,11 +13,11 @@ mod traces;
 pub use cdc::{Adoption, CdcItem, Dispute};
 pub use distribution::Distribution;
 pub use entry::{
-    CommitOrder, CopyState, Entry, FORMAT_VERSION, Fence, Item, MappedTablet, Outcome, ReleaseId, TabletMap,
+    CommitOrder, CopyState, Entry, FORMAT_VERSION, Fence, Item, MappedTablet, Outcome, JointCommitId, TabletMap,
 };
 pub use fact::{ApplyingFact, Fact, InvolvedStream, Involvement, Report};
 pub use incident::IncidentItem;
 pub use local::LocalItem;
-pub use published::{PublishedColumn, PublishedTable, Spoken};
+pub use published::{PublishedColumn, PublishedTable, RelationInfo};
 pub use scope::{KEY, NAMES, NOW, RENAMES, Scope};
 pub use traces::Traces;

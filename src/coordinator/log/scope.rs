@@ -1,55 +1,48 @@
-//! What a stream's publication sends of a table, and what shows that something of it went by unsent.
+//! What a stream's publication sends for a table, and how to detect that changes were not sent.
 //!
-//! A source sends what changes from now on. So rows that stand here lack something, and the table is copied again, when more of
-//! it is published than before, when it was not published for a while, and when its rows were written anew in their place (as
-//! by `ALTER TABLE … TYPE`): nothing is sent of that.
+//! A source only sends changes from the present on. So the replica's rows are incomplete, and the table is copied again, when more of it is published than before, when it was unpublished for a while, or when it was rewritten in place (as by `ALTER TABLE … TYPE`): the source sends nothing for any of these.
 
 use super::distribution::{Distribution, SHARDS};
 use super::traces::{self, Traces};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// What stands for the types whose values are names of the source's tables, types and the like ([`Scope::types`]). With a kind of them
-/// behind it (`names-class`) it stands for the names themselves, as pairs of a thing's number and its name's hash with dots between.
+/// The key in [`Scope::types`] for types whose values are names of the source's tables, types and similar objects. With a kind as a suffix (`names-class`), it is the key for the names themselves: dot-separated pairs of an object's OID and the hash of its name.
 pub const NAMES: &str = "names";
 
-/// What stands for how many labels the source had renamed.
+/// The key for the number of enum labels that the source has renamed.
 pub const RENAMES: &str = "renames";
 
-/// What stands for the key's columns there, which are no type: their numbers, with dots between.
+/// The key for the table's key columns, which are not a type: their dot-separated attribute numbers.
 pub const KEY: &str = "key";
 
-/// What stands for the transactions of the moment: the oldest that runs and the next one, by their numbers. The log does not keep it.
+/// The key for the currently running transactions: the xids of the oldest running one and of the next one. Not stored in the log.
 pub const NOW: &str = "now";
 
-/// What the log keeps in its place where texts have changed while transactions ran: the number below which they lie. They may bring
-/// rows with texts from before, also above a copy that began meanwhile.
+/// The key that the log stores instead of `NOW` if text forms changed while transactions were running: the upper bound of their xids. They may still send rows with the old text forms, even after the base of a copy that started in the meantime.
 const OPEN: &str = "open";
 
-/// How a table is published, as its source describes it. The log keeps it as one text.
+/// How a table is published, as its source describes it. The log stores it as one string.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Scope<'a> {
-    /// What tells the publication from another one of its name. While there was none the stream has stopped by name, if
-    /// anything was written, so another one alone is no reason for a copy.
+    /// Distinguishes the publication from another of the same name. Any write while there was no publication has stopped the stream with an explicit error, so a different publication alone is no reason for a copy.
     pub publication: &'a str,
-    /// What becomes another text when the table leaves the publication and returns, or when other kinds of changes are sent.
+    /// A token that changes when the table leaves the publication and returns, or when other kinds of changes are published.
     pub since: &'a str,
-    /// What becomes another text when a column is altered.
+    /// A token that changes when a column is altered.
     pub columns: &'a str,
-    /// What its columns' types are made of, where that can change by itself, as `type:parts` with commas between: an enum's labels, the
-    /// attributes of a composite type. More may come behind a type's parts; others mean that the texts of its values have changed.
+    /// The definitions of those column types that can change independently of the table, as comma-separated `type:parts`: an enum's labels, or a composite type's attributes. Parts may be appended; any other change means that the values' text forms have changed.
     pub types: &'a str,
-    /// Where its rows are kept, of a partitioned table those of its oldest partition, as `table:file`: another file once all of
-    /// them are written anew, altered or not.
+    /// The table's storage (for a partitioned table, its oldest partition's) as `table:file`. The file changes whenever the table is rewritten, whether or not it was altered.
     pub file: &'a str,
-    /// Which of its columns and rows are sent, where that is not all.
+    /// Which columns and rows are sent, if not all.
     pub sent: &'a str,
 }
 
 impl<'a> Scope<'a> {
-    /// From its text. An earlier untorn kept `sent` alone.
+    /// Parses a scope. Earlier versions of untorn stored only `sent`.
     #[must_use]
-    pub fn read(text: &'a str) -> Self {
+    pub fn parse(text: &'a str) -> Self {
         let mut parts = text.strip_prefix('#').unwrap_or_default().splitn(5, ' ');
         let mut part = || parts.next();
         match (part(), part(), part(), part(), part()) {
@@ -61,48 +54,48 @@ impl<'a> Scope<'a> {
         }
     }
 
-    /// Whether rows that were copied or sent under this one may lack something that they would have under `newer`.
+    /// Whether rows copied or sent under this scope may lack something that they would have under `newer`.
     #[must_use]
     pub fn lacks(&self, newer: &Self) -> bool {
-        let is_told = !self.publication.is_empty() && !newer.publication.is_empty();
-        let was_out = self.publication == newer.publication
+        let is_known = !self.publication.is_empty() && !newer.publication.is_empty();
+        let was_unpublished = self.publication == newer.publication
             && (self.since != newer.since
-                || self.types != newer.types && Traces::read(self.types).show_gap(&Traces::read(newer.types)));
+                || self.types != newer.types && Traces::parse(self.types).indicate_gap(&Traces::parse(newer.types)));
         let rewritten = self.columns != newer.columns
             && match (self.file.split_once(':'), newer.file.split_once(':')) {
                 (Some((table, file)), Some((same, newer))) => table == same && file != newer,
                 _ => false,
             };
         self.sent != newer.sent
-            || is_told
-                && (was_out
+            || is_known
+                && (was_unpublished
                     || rewritten
                     || self.is_rekeyed(newer)
-                    || self.says_values_otherwise(newer)
-                    || self.has_ended(newer))
+                    || self.is_text_form_changed(newer)
+                    || self.have_open_transactions_ended(newer))
     }
 
-    /// How many of INSERT, UPDATE, DELETE and TRUNCATE the publication leaves out.
+    /// Returns how many of INSERT, UPDATE, DELETE and TRUNCATE the publication omits.
     #[must_use]
     pub fn omitted_operations(&self) -> usize {
         self.since.split('.').take(4).filter(|is_sent| *is_sent == "f").count()
     }
 
-    /// The newer scope as the log is to keep it behind this one, where that is not as it stands.
+    /// Returns the form in which the log stores `newer` as the successor of this scope, or `None` to store it unchanged.
     #[must_use]
-    pub fn kept(&self, newer: &Self) -> Option<String> {
+    pub fn stored_successor(&self, newer: &Self) -> Option<String> {
         let (oldest, next) = newer.now()?;
         let is_open = |next: &u64| oldest < *next;
-        let is_said_otherwise = !self.publication.is_empty() && self.says_values_otherwise(newer);
-        let next = if is_said_otherwise { Some(next) } else { self.open() };
+        let is_text_changed = !self.publication.is_empty() && self.is_text_form_changed(newer);
+        let next = if is_text_changed { Some(next) } else { self.open() };
         let parts = newer.types.split(',').filter(|part| !part.starts_with(NOW) && !part.is_empty()).map(str::to_owned);
         let open = next.filter(is_open).map(|next| format!("{OPEN}:{next}"));
         let types = parts.chain(open).collect::<Vec<_>>().join(",");
         Some(Scope { types: &types, ..*newer }.to_string())
     }
 
-    fn part(&self, of: &str) -> Option<&'a str> {
-        self.types.split(',').filter_map(|part| part.split_once(':')).find(|(id, _)| *id == of).map(|(_, part)| part)
+    fn part(&self, key: &str) -> Option<&'a str> {
+        self.types.split(',').filter_map(|part| part.split_once(':')).find(|(id, _)| *id == key).map(|(_, part)| part)
     }
 
     fn now(&self) -> Option<(u64, u64)> {
@@ -114,54 +107,54 @@ impl<'a> Scope<'a> {
         self.part(OPEN)?.parse().ok()
     }
 
-    /// Whether the transactions are over that ran when texts changed.
-    fn has_ended(&self, newer: &Self) -> bool {
+    /// Whether the transactions that were running when text forms changed have all finished.
+    fn have_open_transactions_ended(&self, newer: &Self) -> bool {
         self.open().zip(newer.now()).is_some_and(|(next, (oldest, _))| oldest >= next)
     }
 
-    /// The columns of its key by their numbers, where they are told.
+    /// Returns the attribute numbers of the key columns, if the scope includes them.
     #[must_use]
     pub fn key(&self) -> Option<Vec<i16>> {
         Some(self.part(KEY)?.split('.').filter_map(|number| number.parse().ok()).collect())
     }
 
-    /// How its cluster spreads it, if it is a distributed table.
+    /// Returns how the cluster distributes the table, if it is a distributed table.
     #[must_use]
     pub fn distribution(&self) -> Option<Distribution> {
-        Distribution::read(self.part(SHARDS)?)
+        Distribution::parse(self.part(SHARDS)?)
     }
 
-    /// Whether other columns tell its rows apart by now.
+    /// Whether the table has different key columns under `newer`.
     #[must_use]
     pub fn is_rekeyed(&self, newer: &Self) -> bool {
         self.key().zip(newer.key()).is_some_and(|(known, newer)| known != newer)
     }
 
-    /// Whether the same values have other texts by now.
-    fn says_values_otherwise(&self, newer: &Self) -> bool {
+    /// Whether the same values have different text forms under `newer`.
+    fn is_text_form_changed(&self, newer: &Self) -> bool {
         let parts = newer.types.split(',').filter_map(|part| part.split_once(':'));
         let renamed = self.part(RENAMES).zip(newer.part(RENAMES)).is_some_and(|(known, newer)| known != newer);
         parts.filter(|(id, _)| ![KEY, RENAMES, NOW, SHARDS].contains(id) && !id.starts_with(traces::PREFIX)).any(
             |(id, parts)| match self.part(id) {
                 Some(before) if before == parts => false,
                 Some(before) if id.starts_with(NAMES) && id != NAMES => is_renamed(before, parts),
-                // Rows may have come with a new label before it was renamed.
+                // Rows may have arrived with a new label before it was renamed.
                 Some(before) => !parts.starts_with(before) || renamed && parts.starts_with('e'),
-                // An earlier untorn did not tell, and had names of tables and types without their schemas.
+                // Earlier versions of untorn did not record this, and stored table and type names without their schemas.
                 None => id == NAMES && self.key().is_none(),
             },
         )
     }
 }
 
-/// Whether something has another name than before. What is gone has none, and what is new had none.
+/// Whether any object was renamed. Dropped and newly created objects do not count.
 fn is_renamed(before: &str, newer: &str) -> bool {
     let pairs = |text| {
         let mut parts = str::split(text, '.');
         std::iter::from_fn(move || parts.next().zip(parts.next()))
     };
     let newer: BTreeMap<&str, &str> = pairs(newer).collect();
-    pairs(before).any(|(of, name)| newer.get(of).is_some_and(|newer| *newer != name))
+    pairs(before).any(|(oid, name)| newer.get(oid).is_some_and(|newer| *newer != name))
 }
 
 impl fmt::Display for Scope<'_> {
@@ -186,7 +179,7 @@ mod tests {
             file: "3:5",
             sent: "rows (a > 'b c')",
         };
-        assert_eq!(Scope::read(&known.to_string()), known);
+        assert_eq!(Scope::parse(&known.to_string()), known);
         assert!(!known.lacks(&known));
         assert!(known.lacks(&Scope { sent: "", ..known }), "more rows");
         assert!(known.lacks(&Scope { since: "2.t", ..known }), "it was taken out and put in again");
@@ -206,23 +199,23 @@ mod tests {
         assert!(!other("names-class:7.ab.8.cd", "names-class:8.cd.9.ef"), "one is gone, one is new");
         assert!(other("7:e01,renames:3", "7:e0102,renames:4"), "a new label, which may have had another name");
         assert!(!other("7:e01,renames:3", "7:e0102,renames:3") && !other("7:e01,renames:3", "7:e01,renames:4"));
-        // What ran while it was renamed may bring the old name once more.
+        // Transactions that were running during the rename may still send the old name.
         let before = Scope { types: "7:e01,now:5.6", ..known };
-        let renamed = before.kept(&Scope { types: "7:e02,now:7.9", ..known }).unwrap();
+        let renamed = before.stored_successor(&Scope { types: "7:e02,now:7.9", ..known }).unwrap();
         assert!(renamed.contains("/7:e02,open:9 "), "{renamed}");
         let [runs, over] = ["7:e02,now:8.12", "7:e02,now:9.12"].map(|types| Scope { types, ..known });
-        assert!(!Scope::read(&renamed).lacks(&runs) && Scope::read(&renamed).kept(&runs).unwrap() == renamed);
-        let open = |known: &Scope<'_>, newer| known.kept(&newer).is_some_and(|kept| kept.contains("open"));
-        assert!(Scope::read(&renamed).lacks(&over) && !open(&Scope::read(&renamed), over));
+        assert!(!Scope::parse(&renamed).lacks(&runs) && Scope::parse(&renamed).stored_successor(&runs).unwrap() == renamed);
+        let open = |known: &Scope<'_>, newer| known.stored_successor(&newer).is_some_and(|kept| kept.contains("open"));
+        assert!(Scope::parse(&renamed).lacks(&over) && !open(&Scope::parse(&renamed), over));
         assert!(!open(&before, Scope { types: "7:e02,now:9.9", ..known }), "nothing ran");
-        assert!(!open(&Scope::default(), runs) && known.kept(&known).is_none());
+        assert!(!open(&Scope::default(), runs) && known.stored_successor(&known).is_none());
         let keyed = |types| Scope { types, ..known };
         assert!(keyed("key:1.2").lacks(&keyed("key:2")) && keyed("key:1").is_rekeyed(&keyed("key:")));
         assert!(!keyed("").is_rekeyed(&keyed("key:1")) && !keyed("key:1").lacks(&keyed("key:1")));
-        let untold = Scope { types: "", ..known };
-        assert!(!untold.lacks(&known) && untold.lacks(&Scope { types: "names:qualified", ..known }));
-        assert_eq!(Scope::read(&untold.to_string()), untold);
-        // An earlier untorn did not tell.
-        assert!(!Scope::read("rows (a > 'b c')").lacks(&known) && Scope::read("").lacks(&known));
+        let without_types = Scope { types: "", ..known };
+        assert!(!without_types.lacks(&known) && without_types.lacks(&Scope { types: "names:qualified", ..known }));
+        assert_eq!(Scope::parse(&without_types.to_string()), without_types);
+        // Earlier versions of untorn did not record these fields.
+        assert!(!Scope::parse("rows (a > 'b c')").lacks(&known) && Scope::parse("").lacks(&known));
     }
 }

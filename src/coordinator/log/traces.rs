@@ -6,28 +6,28 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// The parts of a [`super::Scope`] that hold the traces begin with this.
+/// The prefix of the parts of a [`super::Scope`] that contain traces.
 pub(super) const PREFIX: &str = "trace-";
 
-/// Each is `None` where it does not apply, or where an earlier version did not record it.
+/// Catalog values that change when a table is temporarily unpublished. Each is `None` if it does not apply, or if an earlier version did not record it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Traces<'a> {
-    /// `owner.xmin` of the publication: its options were set.
+    /// `owner.xmin` of the publication; changes when its options are set.
     pub options: Option<&'a str>,
-    /// `owner.xmin` of the table's row type: the table was renamed, or moved to another schema.
+    /// `owner.xmin` of the table's row type; changes when the table is renamed or moved to another schema.
     pub name: Option<&'a str>,
-    /// `xmin` of its dependency on its schema, which shows a move even if the owner has changed, too.
+    /// `xmin` of the table's dependency on its schema, which reveals a move even if the owner has also changed.
     pub schema: Option<&'a str>,
     /// `toast.file.counted` of a table that may be made UNLOGGED.
     pub storage: Option<&'a str>,
-    /// `oid-xmin-storage` of each partition of a table that is published as a whole, with `+` if it may have brought rows.
+    /// `oid-xmin-storage` of each partition of a table published via its root, with `+` if the partition may have been attached with rows.
     pub partitions: Option<&'a str>,
 }
 
 impl<'a> Traces<'a> {
     const NAMES: [&'static str; 5] = ["options", "name", "schema", "storage", "partitions"];
 
-    pub(super) fn read(parts: &'a str) -> Self {
+    pub(super) fn parse(parts: &'a str) -> Self {
         let value = |name: &str| {
             parts.split(',').find_map(|part| part.strip_prefix(PREFIX)?.strip_prefix(name)?.strip_prefix(':'))
         };
@@ -36,7 +36,7 @@ impl<'a> Traces<'a> {
     }
 
     /// Whether changes may have gone unsent between these traces and the newer ones.
-    pub(super) fn show_gap(&self, newer: &Self) -> bool {
+    pub(super) fn indicate_gap(&self, newer: &Self) -> bool {
         let differ = |old: Option<&str>, new: Option<&str>, how: fn(&str, &str) -> bool| {
             old.zip(new).is_some_and(|(old, new)| old != new && how(old, new))
         };
@@ -53,8 +53,7 @@ fn has_same_owner(old: &str, new: &str) -> bool {
     old.split('.').next() == new.split('.').next()
 }
 
-/// `SET UNLOGGED` replaces the TOAST table, which `VACUUM FULL` and `TRUNCATE` keep. Without one, only `TRUNCATE` can be
-/// told from it: that resets the count of rows.
+/// `SET UNLOGGED` replaces the TOAST table, whereas `VACUUM FULL` and `TRUNCATE` keep it. Without a TOAST table, only `TRUNCATE` can be distinguished from it, because it resets the row count.
 fn may_have_been_unlogged(old: &str, new: &str) -> bool {
     let (old, new): (Vec<_>, Vec<_>) = (old.split('.').collect(), new.split('.').collect());
     match (&old[..], &new[..]) {
@@ -65,7 +64,7 @@ fn may_have_been_unlogged(old: &str, new: &str) -> bool {
     }
 }
 
-/// Whether a partition has left with its rows, or has come with some.
+/// Whether a partition was detached with its rows, or attached with rows.
 fn have_rows_moved(old: &str, new: &str) -> bool {
     fn partitions(list: &str) -> BTreeMap<&str, bool> {
         let listed = list.split('.').filter(|partition| !partition.is_empty());
@@ -77,7 +76,7 @@ fn have_rows_moved(old: &str, new: &str) -> bool {
 }
 
 impl fmt::Display for Traces<'_> {
-    /// Each part with a comma before it.
+    /// Writes each part with a leading comma.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let values = [self.options, self.name, self.schema, self.storage, self.partitions];
         let mut known = Self::NAMES.iter().zip(values).filter_map(|(name, value)| Some((name, value?)));
@@ -91,9 +90,9 @@ mod tests {
 
     fn is_gap(name: &str, old: &str, new: &str) -> bool {
         let [old, new] = [old, new].map(|value| format!("key:1,{PREFIX}{name}:{value}"));
-        assert_eq!(format!("key:1{}", Traces::read(&old)), old);
-        assert!(!Traces::default().show_gap(&Traces::read(&new)), "an earlier version has recorded nothing");
-        Traces::read(&old).show_gap(&Traces::read(&new))
+        assert_eq!(format!("key:1{}", Traces::parse(&old)), old);
+        assert!(!Traces::default().indicate_gap(&Traces::parse(&new)), "an earlier version has recorded nothing");
+        Traces::parse(&old).indicate_gap(&Traces::parse(&new))
     }
 
     #[test]

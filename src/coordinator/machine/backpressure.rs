@@ -1,98 +1,94 @@
-//! Who runs too far ahead (rule "bounded"). Every transaction that is not forgotten costs a record in memory, whether it waits for a
-//! stream, for safe time or for a replica tablet that takes no decisions. When there are too many, streams are asked to
-//! pause; but never one that a transaction waits for which was known by then, nor one that safe time waits for to pass it.
-//! So all of them come to one place, whoever is behind catches up, and nobody waits for a stream that was told to pause. While a
-//! source server does not say how far it is, nothing that waits for its word needs any stream to go on.
+//! Pausing streams that run too far ahead (rule "bounded"). Every transaction costs a record in memory until it is evicted, whether it waits for a stream, for safe time, or for a replica tablet that accepts no decisions. When there are too many, streams are asked to pause, except those needed by a transaction that was known at that point, or needed for safe time to pass it. So all streams converge on one point, lagging streams catch up, and nothing waits for a paused stream. While a source server does not report its position, transactions that wait for that response do not need any stream to continue.
 
-use super::applying::Delivery;
-use super::questions::Questions;
+use super::delivery::Delivery;
+use super::source_queries::SourceQueries;
 use crate::coordinator::log::CommitOrder;
-use crate::coordinator::state::{Start, State, StreamRecord};
+use crate::coordinator::state::{StartPhase, State, StreamRecord};
 use crate::record::{HybridTime, LogPosition, OpId, SourceTabletId};
 
 #[derive(Clone, Copy, Debug, Hash, PartialEq)]
 pub(super) struct Backpressure {
-    /// How many transactions may be held.
-    most: usize,
-    /// Set while too much waits.
-    full: Option<Full>,
+    /// The maximum number of transactions in memory.
+    limit: usize,
+    /// Set while too many transactions are waiting.
+    saturation: Option<Saturation>,
 }
 
-/// The moment in which too much waited.
+/// The point at which the limit was exceeded.
 #[derive(Clone, Copy, Debug, Hash, PartialEq)]
-struct Full {
-    /// The last entry then.
+struct Saturation {
+    /// The last entry at that point.
     at: LogPosition,
-    /// No commit known then has a higher time.
+    /// An upper bound on the time of every commit known at that point.
     time: HybridTime,
 }
 
-/// What says who is behind.
+/// The state needed to determine which stream or tablet is lagging.
 #[derive(Clone, Copy)]
 pub(super) struct Laggards<'a> {
     pub(super) state: &'a State,
     pub(super) delivery: &'a Delivery,
-    pub(super) questions: &'a Questions,
+    pub(super) queries: &'a SourceQueries,
 }
 
 impl Backpressure {
-    pub(super) fn new(most: usize) -> Self {
-        Self { most, full: None }
+    pub(super) fn new(limit: usize) -> Self {
+        Self { limit, saturation: None }
     }
 
-    /// Looks whether too much waits, or no longer.
+    /// Turns backpressure on or off, depending on how many transactions are waiting.
     pub(super) fn update(&mut self, laggards: Laggards<'_>) {
         let state = laggards.state;
         let waiting = state.transactions.len().max(state.work.all().len());
-        // Where nobody is behind, pausing would wait for nothing: what is held then is what the source holds open.
-        if waiting <= self.most / 2 || self.full.is_some_and(|full| laggards.first(full).is_none()) {
-            self.full = None;
-        } else if waiting > self.most && self.full.is_none() {
+        // If nothing is lagging, pausing would not help: the transactions in memory are those still open at the source.
+        if waiting <= self.limit / 2 || self.saturation.is_some_and(|saturation| laggards.first(saturation).is_none()) {
+            self.saturation = None;
+        } else if waiting > self.limit && self.saturation.is_none() {
             let newest = state.undecided.last().map_or(HybridTime::MIN, |(time, _)| *time);
-            self.full = Some(Full { at: state.position, time: newest.max(state.last_time) });
+            self.saturation = Some(Saturation { at: state.position, time: newest.max(state.last_time) });
         }
     }
 
-    /// Whom a stream is to pause for, if it runs too far ahead.
+    /// If the stream is too far ahead, returns the name of what it must pause for.
     pub(super) fn must_pause<'a>(&self, laggards: Laggards<'a>, stream: SourceTabletId) -> Option<&'a str> {
-        let full = self.full?;
+        let saturation = self.saturation?;
         let record = laggards.state.stream(stream)?;
-        if laggards.is_needed(record, full) {
+        if laggards.is_needed(record, saturation) {
             return None;
         }
-        laggards.first(full)
+        laggards.first(saturation)
     }
 }
 
 impl<'a> Laggards<'a> {
-    /// Who is waited for: a replica tablet that takes no decisions, or the first stream that is needed.
-    fn first(&self, full: Full) -> Option<&'a str> {
+    /// Returns what is being waited for: a replica tablet that accepts no decisions, or the first stream that is needed.
+    fn first(&self, saturation: Saturation) -> Option<&'a str> {
         let state = self.state;
-        let needed = || state.streams.iter().find(|record| !record.left && self.is_needed(record, full));
+        let needed = || state.streams.iter().find(|record| !record.left && self.is_needed(record, saturation));
         let tablet = self.delivery.held_back().map(|tablet| state.map.name(tablet));
-        let silent = self.questions.is_unanswered().then_some("a source server that does not answer");
+        let unresponsive = self.queries.has_unresponsive_server().then_some("a source server that does not answer");
         let copy = state.generation.is_joining().then_some("the copy");
         let overdue = || state.overdue().map(|(_, stream)| state.stream_name(stream));
-        tablet.or_else(|| needed().map(|record| record.name.as_str())).or(silent).or(copy).or_else(overdue)
+        tablet.or_else(|| needed().map(|record| record.name.as_str())).or(unresponsive).or(copy).or_else(overdue)
     }
 
-    /// Whether somebody who was known when it got too much waits for this stream.
-    fn is_needed(&self, record: &StreamRecord, full: Full) -> bool {
+    /// Whether a transaction that was known when the limit was exceeded waits for this stream.
+    fn is_needed(&self, record: &StreamRecord, saturation: Saturation) -> bool {
         let state = self.state;
         if state.commit_order == CommitOrder::CommonClock {
-            return !record.safe_time_heard || record.safe_time < full.time;
+            return !record.has_safe_time || record.safe_time < saturation.time;
         }
         let behind = |at: Option<OpId>| at.is_some_and(|at| record.head < at);
-        let starts = match &state.start {
-            Start::Slots => record.slot.is_none(),
-            Start::Fenced(fence) => fence.needs(record.stream, record.head),
-            Start::FirstCut { .. } | Start::Over => false,
+        let blocks_start = match &state.start {
+            StartPhase::Slots => record.slot.is_none(),
+            StartPhase::Fenced(fence) => fence.needs(record.stream, record.head),
+            StartPhase::FirstCut { .. } | StartPhase::Complete => false,
         };
-        // Nobody asks for a round before every slot stands: what is unproved until then needs no stream to go on.
-        let is_asked = matches!(state.start, Start::FirstCut { .. } | Start::Over) && !self.questions.is_unanswered();
-        let unproved = || state.discovery.unproved.iter().any(|commit| commit.heard <= full.at);
-        starts
-            || is_asked && unproved()
-            || state.discovery.rounds.iter().any(|r| r.begun_after <= full.at && behind(r.position(record.stream)))
+        // No round is requested before every slot exists, so until then unproved commits do not need any stream to continue.
+        let are_rounds_running = matches!(state.start, StartPhase::FirstCut { .. } | StartPhase::Complete) && !self.queries.has_unresponsive_server();
+        let unproved = || state.discovery.unproved.iter().any(|commit| commit.logged_at <= saturation.at);
+        blocks_start
+            || are_rounds_running && unproved()
+            || state.discovery.rounds.iter().any(|r| r.begun_after <= saturation.at && behind(r.position(record.stream)))
     }
 }

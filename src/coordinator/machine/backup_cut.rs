@@ -1,15 +1,13 @@
-//! A cut for backups: a WAL position on each server, so that a transaction with a COMMIT PREPARED inside has every PREPARE inside.
+//! A cut for backups: a WAL position on each server, such that a transaction with a COMMIT PREPARED inside the cut also has every PREPARE inside it.
 //!
-//! Two rounds of positions are taken, `from` and then `upto`. What the servers had flushed at any instant between the rounds is
-//! such a cut, because everything is prepared before anything commits. So raising `from` to each PREPARE that is missing ends
-//! below `upto`, and needs nothing that the streams carry later. It needs no decision either, so it holds for every `release`.
+//! Two rounds of positions are read, `from` and then `upto`. What the servers had flushed at any instant between the rounds is such a cut, because every branch is prepared before any commits. So advancing `from` to each missing PREPARE stops before `upto`, and needs nothing that the streams carry later. It needs no decision either, so it works for every `release` setting.
 
 use super::Coordinator;
 use crate::coordinator::state::{Branch, Marked, MarkedPart, Transaction};
 use crate::record::SourceTabletId;
 use std::collections::BTreeMap;
 
-/// Where a stream is cut at least and at most. Both are ends of WAL records.
+/// The lower and upper bound of a stream's cut position. Both are ends of WAL records.
 #[derive(Clone, Debug)]
 pub struct CutBounds {
     /// Equal for databases of one server: they share a WAL, and are restored to one position.
@@ -20,28 +18,27 @@ pub struct CutBounds {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StreamCut {
-    /// The end of the last WAL record inside.
+    /// The end of the last WAL record inside the cut.
     pub position: u64,
-    /// Gids that are prepared there, of transactions that have committed elsewhere inside the cut.
+    /// The gids that are still prepared at this position, but whose transactions have committed on another server inside the cut.
     pub commit: Vec<String>,
 }
 
 type ByStream<T> = BTreeMap<SourceTabletId, T>;
 
 impl Coordinator {
-    /// Begins or ends keeping what [`Self::backup_cut`] needs. It must begin before `from` is taken.
-    pub fn keep_forgotten(&mut self, keep: bool) {
-        self.log.agenda().forgotten.keep(keep);
+    /// Starts or stops retaining the evicted transactions that [`Self::backup_cut`] needs. Must be started before `from` is read.
+    pub fn retain_evicted(&mut self, retain: bool) {
+        self.log.agenda().evicted.set_retaining(retain);
     }
 
-    /// The lowest cut within the bounds, which every stream must have passed, and the marked transactions that it has only a part of.
-    /// `None` if not all transactions were kept.
+    /// Returns the earliest cut within the bounds, which every stream must have passed, and the marked transactions that it contains only partially. Returns `None` if not all transactions were retained.
     #[must_use]
     pub fn backup_cut(&self, bounds: &ByStream<CutBounds>) -> Option<(ByStream<StreamCut>, Vec<String>)> {
-        let (state, kept) = (self.state(), self.state().agenda.forgotten.kept()?);
-        let all = kept.two_phase.iter().chain(state.transactions.iter());
+        let (state, retained) = (self.state(), self.state().agenda.evicted.retained()?);
+        let all = retained.two_phase.iter().chain(state.transactions.iter());
         let cut = lowest_cut(&all.filter(|t| t.commit.is_some() && t.branches.len() > 1).collect::<Vec<_>>(), bounds);
-        let partial = kept.marked.iter().chain(state.markers.undecided()).filter(|marked| is_partial(marked, &cut));
+        let partial = retained.marked.iter().chain(state.markers.undecided()).filter(|marked| is_partial(marked, &cut));
         let partial = partial.filter_map(|marked| marked.id.clone()).collect();
         Some((cut, partial))
     }
@@ -49,7 +46,7 @@ impl Coordinator {
 
 fn is_partial(marked: &Marked, cut: &ByStream<StreamCut>) -> bool {
     let is_inside = |part: &MarkedPart| cut.get(&part.stream).is_none_or(|cut| part.at.term <= cut.position);
-    marked.parts.iter().any(is_inside) && !(marked.is_whole() && marked.parts.iter().all(is_inside))
+    marked.parts.iter().any(is_inside) && !(marked.is_complete() && marked.parts.iter().all(is_inside))
 }
 
 fn lowest_cut(committed: &[&Transaction], bounds: &ByStream<CutBounds>) -> ByStream<StreamCut> {
@@ -60,9 +57,9 @@ fn lowest_cut(committed: &[&Transaction], bounds: &ByStream<CutBounds>) -> ByStr
         }
     };
     bounds.values().for_each(|of| raise(&mut cut, &of.cluster, of.from));
-    // What a stream carried that has left since lies before every position.
+    // Everything carried by a stream that has since left counts as inside the cut.
     let has_committed = |cut: &ByStream<StreamCut>, branch: &Branch| {
-        branch.ended && cut.get(&branch.stream).is_none_or(|cut| branch.mentioned.term <= cut.position)
+        branch.ended && cut.get(&branch.stream).is_none_or(|cut| branch.last_position.term <= cut.position)
     };
     let (mut outside, mut prepared) = (committed.to_vec(), Vec::new());
     loop {
@@ -92,15 +89,15 @@ mod tests {
     use super::*;
     use crate::record::{HybridTime, OpId, SourceTransactionId, TransactionId};
 
-    /// Cuts two streams between 10 and 100. A transaction is its gid, and its PREPARE and COMMIT PREPARED in each; 0 is none.
+    /// Cuts two streams between 10 and 100. A transaction is given as its gid, and the positions of its PREPARE and COMMIT PREPARED in each stream (0 for none).
     fn cut(clusters: [&str; 2], transactions: &[(&str, [(u64, u64); 2])]) -> Vec<String> {
         let branch = |(stream, (prepare, commit)): (u32, (u64, u64))| Branch {
             ended: commit > 0,
-            mentioned: OpId::new(prepare.max(commit), 1),
+            last_position: OpId::new(prepare.max(commit), 1),
             ..Branch::new(SourceTabletId(stream), OpId::new(prepare, 1))
         };
-        let transactions = Vec::from_iter(transactions.iter().map(|(gid, places)| Transaction {
-            branches: (0..).zip(*places).map(branch).collect(),
+        let transactions = Vec::from_iter(transactions.iter().map(|(gid, positions)| Transaction {
+            branches: (0..).zip(*positions).map(branch).collect(),
             ..Transaction::new(TransactionId(1), SourceTransactionId::first(gid.as_bytes()), HybridTime::MIN)
         }));
         let bounds = clusters.map(|cluster| CutBounds { cluster: cluster.into(), from: 10, upto: 100 });
@@ -109,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prepare_that_is_taken_in_brings_the_commits_before_it() {
+    fn including_a_prepare_includes_the_commits_before_it() {
         let all = [("outside", [(2, 50), (2, 50)]), ("y", [(30, 40), (3, 15)]), ("x", [(5, 10), (20, 0)])];
         assert_eq!(cut(["a", "b"], &all), ["30:y", "20:x"]);
     }

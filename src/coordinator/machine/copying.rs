@@ -1,7 +1,6 @@
-//! Copies: asked for, begun, durable, shown.
-//! The rule and its reasons stand in `state/copies.rs`.
+//! The life cycle of copies: requested, started, durable, visible. `state/copies.rs` has the rule and its reasons.
 
-use super::replacing::Showable;
+use super::replacing::ReadyCopy;
 use super::{Coordinator, Promise, distributed};
 use crate::coordinator::log::{CommitOrder, CopyState, Item, PublishedTable, Scope};
 use crate::coordinator::state::Refused;
@@ -9,22 +8,21 @@ use crate::planted::{Bug, planted};
 use crate::record::{Epoch, HybridTime, OpId, SourceTabletId};
 
 impl Coordinator {
-    /// Whether each stream's tables are copied by themselves: not with a common clock (`generations`).
-    pub(super) fn takes_copies(&self) -> bool {
+    /// Whether each stream's tables are copied independently. With a common clock they are not (see `generations`).
+    pub(super) fn copies_per_stream(&self) -> bool {
         self.state().commit_order != CommitOrder::CommonClock
     }
 
-    /// Whether people read the replica by themselves, so that the rows of a stream that leaves stay where they are.
+    /// Whether clients read the replica directly, so that the rows of a stream that leaves stay in place.
     #[must_use]
     pub fn is_read_directly(&self) -> bool {
         self.settings.read_directly
     }
 
-    /// A stream's slot stands: it carries what commits above this position. Its tables are being copied from its snapshot,
-    /// under the base that is the answer.
+    /// Records that a stream's slot exists and carries what commits after `start`. Its tables are being copied from the slot's snapshot; returns the base of those copies.
     ///
     /// # Errors
-    /// Fenced.
+    /// The puller is fenced.
     pub fn handle_slot(
         &mut self,
         now: HybridTime,
@@ -36,7 +34,7 @@ impl Coordinator {
     ) -> Result<Promise<HybridTime>, Refused> {
         self.check_puller(stream, puller)?;
         for table in tables {
-            self.copy_requests().ask_for_copy(now, stream, &table.name, OpId::ZERO, true);
+            self.copy_requests().request_copy(now, stream, &table.name, OpId::ZERO, true);
             self.log
                 .add(now, Item::Published { stream, table: PublishedTable { scope: String::new(), ..table.clone() } });
             self.add_scope(now, stream, table);
@@ -44,29 +42,28 @@ impl Coordinator {
         let names: Vec<_> = tables.iter().map(|table| table.name.clone()).collect();
         let base = self.begin_copies(now, stream, &names);
         if self.state().stream(stream).is_some_and(|record| record.is_taken_over_by(identity)) {
-            self.questions.outdate_round();
+            self.queries.invalidate_round();
         }
         self.log.add(now, Item::Slot { stream, start, identity: identity.to_owned() });
         self.settle(now);
         Ok(self.log.promise(base))
     }
 
-    /// Keeps how a table is published, if that is news.
+    /// Logs how a table is published, if that has changed.
     pub(super) fn add_scope(&mut self, now: HybridTime, stream: SourceTabletId, table: &PublishedTable) {
         let known = self.state().scope(stream, &table.name);
-        let scope = Scope::read(known).kept(&Scope::read(&table.scope)).unwrap_or_else(|| table.scope.clone());
+        let scope = Scope::parse(known).stored_successor(&Scope::parse(&table.scope)).unwrap_or_else(|| table.scope.clone());
         if known != scope {
             let table = table.name.clone();
             self.log.add(now, Item::Scoped { stream, table, scope });
         }
     }
 
-    /// Copies of these tables begin, from a snapshot that is taken once the answer is durable: the base of their rows.
+    /// Starts copies of these tables, and returns the base of their rows. The snapshot is taken once the response is durable.
     ///
     /// # Errors
-    /// Fenced; or one of them was asked for again since the look that said they may begin: what is read now is not what was
-    /// asked for.
-    pub fn handle_copy_begun(
+    /// The puller is fenced, or one of the copies was requested again after the publication check that allowed it to start, so that a snapshot taken now would not satisfy the request.
+    pub fn handle_copy_started(
         &mut self,
         now: HybridTime,
         stream: SourceTabletId,
@@ -77,7 +74,7 @@ impl Coordinator {
         for table in tables {
             let after = self.state().table_copy(stream, table).map_or(OpId::MAX, |copy| copy.after);
             if !self.blockers.is_decided_upto(self.log.state(), stream, after) {
-                return Err(Refused::AskedAgain(table.clone()));
+                return Err(Refused::CopyRequestedAgain(table.clone()));
             }
         }
         let base = self.begin_copies(now, stream, tables);
@@ -94,10 +91,10 @@ impl Coordinator {
         base
     }
 
-    /// Every row of a table's copy is durable at the replica tablets. One that began again since is not meant.
+    /// Records that every row of a table's copy is durable at the replica tablets. Ignored if the copy has been restarted since.
     ///
     /// # Errors
-    /// Fenced.
+    /// The puller is fenced.
     pub fn handle_copied(
         &mut self,
         now: HybridTime,
@@ -112,14 +109,14 @@ impl Coordinator {
             let state = CopyState::Done { base, snapshot, rows };
             self.log.add(now, Item::Copy { stream, table: table.to_owned(), state });
             self.pullers.flush_heads(&mut self.log, now);
-            self.show_copies(now);
+            self.make_copies_visible(now);
         }
         Ok(self.log.promise(()))
     }
 
-    /// Shows every copy that may be seen now, of streams that take part.
-    pub(super) fn show_copies(&mut self, now: HybridTime) {
-        if !self.takes_copies() {
+    /// Makes every copy that is ready visible, for streams that have finished joining.
+    pub(super) fn make_copies_visible(&mut self, now: HybridTime) {
+        if !self.copies_per_stream() {
             self.advance_source_copy(now);
             return self.settle(now);
         }
@@ -128,31 +125,31 @@ impl Coordinator {
         }
         let live = self.state().streams.iter().filter(|s| !s.left && s.joining.is_none());
         let done = live.flat_map(|s| s.copies.iter().map(move |copy| (s.stream, copy)));
-        let done = done.filter_map(|(stream, copy)| Some((stream, copy.table.clone(), copy.to_show()?)));
-        let mut whole = Vec::new();
+        let done = done.filter_map(|(stream, copy)| Some((stream, copy.table.clone(), copy.as_ready()?)));
+        let mut ready = Vec::new();
         for (stream, table, (base, snapshot)) in done.collect::<Vec<_>>() {
             if self.blockers.is_decided_upto(self.log.state(), stream, snapshot) || planted(Bug::CopyShownAtOnce) {
-                whole.push((stream, table, base));
+                ready.push((stream, table, base));
             }
         }
-        distributed::show_distributed(&mut self.log, now, &mut whole);
-        let mut shown: Vec<_> =
-            whole.iter().filter(|(_, table, _)| self.replacing().awaited(table, &whole).is_none()).collect();
-        if self.replacing().replaces_tables() {
-            shown.sort_by_key(|(_, table, _)| table);
+        distributed::make_distributed_visible(&mut self.log, now, &mut ready);
+        let mut eligible: Vec<_> =
+            ready.iter().filter(|(_, table, _)| self.replacement_rules().awaited(table, &ready).is_none()).collect();
+        if self.replacement_rules().replaces_tables() {
+            eligible.sort_by_key(|(_, table, _)| table);
         }
-        for parts in shown.chunk_by(|(_, one, _), (_, next, _)| one == next) {
+        for parts in eligible.chunk_by(|(_, one, _), (_, next, _)| one == next) {
             let mut time = self.log.next_time(now);
-            let shown = |(stream, table, base): &&Showable| {
-                let shown = Item::CopyShown { stream: *stream, table: table.clone(), base: *base, time };
+            let to_item = |(stream, table, base): &&ReadyCopy| {
+                let item = Item::CopyShown { stream: *stream, table: table.clone(), base: *base, time };
                 time = time.next();
-                shown
+                item
             };
-            let shown = parts.iter().map(shown);
-            if self.replacing().replaces_tables() {
-                self.log.add_together(now, shown);
+            let items = parts.iter().map(to_item);
+            if self.replacement_rules().replaces_tables() {
+                self.log.add_together(now, items);
             } else {
-                shown.for_each(|shown| self.log.add(now, shown));
+                items.for_each(|shown| self.log.add(now, shown));
             }
         }
         self.settle(now);

@@ -1,23 +1,22 @@
-//! Deciding: what may be decided is, safe time moves, and readers are told how far they may read.
+//! Deciding the transactions that are ready, advancing safe time, and publishing read points.
 
 use super::groups::{Groups, Readiness};
 use super::pending_log::PendingLog;
 use super::reading::ReadPoints;
 use super::{Coordinator, invariants};
 use crate::coordinator::log::{CommitOrder, Item, Outcome};
-use crate::coordinator::state::{Missing, ReadPoint, Start, State, Transaction, Undecided};
+use crate::coordinator::state::{Missing, ReadPoint, StartPhase, State, Transaction, Undecided};
 use crate::limits::LOCAL_HORIZON_EVERY;
 use crate::planted::{Bug, planted};
 use crate::record::{HybridTime, OpId, SourceTabletId, TransactionId};
 use std::collections::BTreeMap;
 
-/// For each stream a transaction that held up a copy the last time one was looked for, and up to where: it is asked for again
-/// before all are looked through.
+/// For each stream, the transaction that last blocked a copy, and the position that was checked. It is checked first, to avoid scanning all transactions.
 #[derive(Clone, Debug, Default, Hash, PartialEq)]
 pub(super) struct Blockers(BTreeMap<SourceTabletId, (OpId, TransactionId)>);
 
 impl Blockers {
-    /// Whether everything is decided that committed in the stream at or below the position.
+    /// Whether every transaction that committed in the stream at or before the position is decided.
     pub(super) fn is_decided_upto(&mut self, state: &State, stream: SourceTabletId, position: OpId) -> bool {
         if self.0.get(&stream).is_some_and(|(at, id)| *at <= position && state.is_undecided(*id)) {
             return false;
@@ -31,7 +30,7 @@ impl Blockers {
 }
 
 impl Coordinator {
-    /// Decides what may be decided, moves safe time, and opens the replica to readers.
+    /// Decides every transaction that is ready, advances safe time, and opens the replica to readers.
     pub(super) fn settle(&mut self, now: HybridTime) {
         let Self { log, groups, read_points, settings, .. } = self;
         Decider { log, groups, read_points, has_gate: settings.gate, is_without_source: settings.is_without_source }
@@ -40,7 +39,7 @@ impl Coordinator {
     }
 }
 
-/// All that deciding reads and changes.
+/// The state that deciding reads and changes.
 struct Decider<'a> {
     log: &'a mut PendingLog,
     groups: &'a mut Groups,
@@ -54,7 +53,7 @@ struct Decider<'a> {
 impl Decider<'_> {
     fn settle(&mut self, now: HybridTime) {
         while let Some(id) = self.log.agenda().pop().or_else(|| self.next_to_fill()) {
-            self.look_at(now, id);
+            self.evaluate(now, id);
         }
         if let Some(time) = self.safe_time(now)
             && self.log.state().safe.is_none_or(|(_, known)| known < time)
@@ -62,36 +61,36 @@ impl Decider<'_> {
             self.log.add(now, Item::SafeTime { time });
             self.read_points.establish(ReadPoint { position: self.log.state().position, time });
         }
-        let over = self.is_over()
-            || (planted(Bug::ReadersBeforeFirstCut) && matches!(self.log.state().start, Start::FirstCut { .. }));
-        if over {
+        let is_readable = self.may_serve_readers()
+            || (planted(Bug::ReadersBeforeFirstCut) && matches!(self.log.state().start, StartPhase::FirstCut { .. }));
+        if is_readable {
             self.read_points.open_from(self.log.state().position);
         }
     }
 
-    /// Decides a transaction, or notes whom it waits for.
-    fn look_at(&mut self, now: HybridTime, id: TransactionId) {
+    /// Decides a transaction, or records what it waits for.
+    fn evaluate(&mut self, now: HybridTime, id: TransactionId) {
         let state = self.log.state();
         let Some(transaction) = state.transactions.get(id).filter(|t| t.decision.is_none()) else { return };
         if transaction.doomed && !planted(Bug::AbortIsCommit) {
             return self.abort(now, id);
         }
-        if state.markers.heard() > 0 {
+        if state.markers.total() > 0 {
             return match self.groups.examine(state, id) {
                 Readiness::Ready(members) => self.commit_together(now, &members),
                 Readiness::Needs(need) => self.log.agenda().await_earlier(need, id),
                 Readiness::Lacks(member, missing) => self.await_other(member, missing),
             };
         }
-        let holds =
+        let blocks =
             |missing: &Missing| !transaction.doomed && (self.has_gate || !matches!(missing, Missing::Applying(_)));
-        match state.missing(transaction).filter(holds) {
+        match state.missing(transaction).filter(blocks) {
             None => self.decide(now, id, Outcome::Commit(self.commit_time(transaction, now))),
             Some(missing) => self.await_other(id, missing),
         }
     }
 
-    /// Where a transaction lacks something of another, that one's news wake it.
+    /// If a transaction is waiting for another one, registers it to be woken when the other changes.
     fn await_other(&mut self, id: TransactionId, missing: Missing) {
         let state = self.log.state();
         let other = match missing {
@@ -113,7 +112,7 @@ impl Decider<'_> {
 
     fn abort(&mut self, now: HybridTime, id: TransactionId) {
         self.decide(now, id, Outcome::Abort);
-        // Only where its Commit record turned out to be that of another use of its gid.
+        // Happens only if its Commit record turned out to belong to another use of its gid.
         if self.groups.contains(id) {
             *self.groups = Groups::default();
             self.log.wake_all();
@@ -129,7 +128,7 @@ impl Decider<'_> {
         }
     }
 
-    /// With a common clock: the oldest undecided transaction, if it only waited for all before it.
+    /// With a common clock: returns the oldest undecided transaction, if it was only waiting for all earlier ones.
     fn next_to_fill(&self) -> Option<TransactionId> {
         let state = self.log.state();
         let (_, id) = state.undecided.first().filter(|_| state.commit_order == CommitOrder::CommonClock)?;
@@ -137,26 +136,23 @@ impl Decider<'_> {
         state.missing(first).is_none().then_some(*id)
     }
 
-    /// Whether readers may be served: the start is over, and once every table was copied. What is copied later is hidden
-    /// from them by itself.
-    fn is_over(&self) -> bool {
-        self.log.state().start == Start::Over
-            && (self.log.state().safe.is_some() || self.log.state().copies_are_shown())
+    /// Whether readers may be served: the start phase is complete, and every table has been copied once. Tables that are copied later are hidden individually.
+    fn may_serve_readers(&self) -> bool {
+        self.log.state().start == StartPhase::Complete
+            && (self.log.state().safe.is_some() || self.log.state().are_copies_visible())
     }
 
-    /// The source's commit time where it has a common clock; else a time above every one in the log, close to the
-    /// source's.
+    /// Returns the source's commit time if there is a common clock; otherwise a time after every time in the log, close to the source's.
     fn commit_time(&self, transaction: &Transaction, now: HybridTime) -> HybridTime {
-        let said = transaction.commit.as_ref().map_or(now, |commit| commit.time);
+        let source_time = transaction.commit.as_ref().map_or(now, |commit| commit.time);
         match self.log.state().commit_order {
-            CommitOrder::CommonClock => said,
-            CommitOrder::Ordered | CommitOrder::Atomic if planted(Bug::TimesOfServers) => said,
-            CommitOrder::Ordered | CommitOrder::Atomic => self.log.state().last_time.next().max(said.min(now)),
+            CommitOrder::CommonClock => source_time,
+            CommitOrder::Ordered | CommitOrder::Atomic if planted(Bug::TimesOfServers) => source_time,
+            CommitOrder::Ordered | CommitOrder::Atomic => self.log.state().last_time.next().max(source_time.min(now)),
         }
     }
 
-    /// The largest hybrid time at which a read is complete (rule "safe time"). Without a common clock it is the last commit's, and before
-    /// the first one the time at which the start was over: later commits are given later ones.
+    /// Returns the largest hybrid time at which a read is complete (rule "safe time"). Without a common clock this is the time of the last commit or, before the first commit, the time at which the start phase completed: later commits are assigned later times.
     fn safe_time(&self, now: HybridTime) -> Option<HybridTime> {
         if self.is_without_source && self.log.state().streams.is_empty() {
             return self.local_safe_time(now);
@@ -164,26 +160,26 @@ impl Decider<'_> {
         if self.log.state().commit_order != CommitOrder::CommonClock {
             let nothing_yet = self.log.state().last_time == HybridTime::MIN;
             let time = if nothing_yet { now } else { self.log.state().last_time };
-            return (self.is_over() && !self.log.state().streams.is_empty()).then_some(time);
+            return (self.may_serve_readers() && !self.log.state().streams.is_empty()).then_some(time);
         }
         if self.log.state().generation.is_joining() || !self.log.state().generation.doubted.is_empty() {
             return None;
         }
         let mut live = self.log.state().streams.iter().filter(|stream| !stream.left).peekable();
         live.peek()?;
-        let heard = live.map(|s| s.safe_time_heard.then_some(s.safe_time));
-        let heard = if planted(Bug::SafeTimeIsLargest) {
-            heard.max()??
+        let reported = live.map(|s| s.has_safe_time.then_some(s.safe_time));
+        let reported = if planted(Bug::SafeTimeIsLargest) {
+            reported.max()??
         } else if planted(Bug::SafeTimeWithoutSilent) {
-            heard.flatten().min()?
+            reported.flatten().min()?
         } else {
-            heard.min()??
+            reported.min()??
         };
         let undecided = self.log.state().undecided.first().map(|(time, _)| time.previous());
-        Some(undecided.map_or(heard, |time| time.min(heard)))
+        Some(undecided.map_or(reported, |time| time.min(reported)))
     }
 
-    /// Without a source: a next replica of the tables of one's own needs one, which also moves while nothing commits.
+    /// Returns safe time when there is no source. A downstream replica of the local tables needs one that advances even while nothing commits.
     fn local_safe_time(&self, now: HybridTime) -> Option<HybridTime> {
         let state = self.log.state();
         let is_stale = |(_, safe): (_, HybridTime)| safe.seconds_behind(now) >= LOCAL_HORIZON_EVERY.as_secs_f64();

@@ -1,9 +1,9 @@
-//! Why does it wait? (rule "say why") The views that `explain` and `status` are made of.
+//! The views behind `explain` and `status`, which report what something is waiting for (rule "say why").
 
-use super::naming::named;
+use super::naming::find_by_name;
 use super::{Coordinator, distributed, replacing};
 use crate::coordinator::log::{CommitOrder, Outcome};
-use crate::coordinator::state::{Missing, Place, State, StreamRecord, TableCopy, Transaction, TransactionStatus};
+use crate::coordinator::state::{Missing, CutEvent, State, StreamRecord, TableCopy, Transaction, TransactionStatus};
 use crate::record::{HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId, TransactionId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -12,20 +12,20 @@ use std::fmt;
 /// What a transaction waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Wait {
-    /// It lacks something before it may be decided.
+    /// Its gate is not open yet.
     Gate(Missing),
-    /// The stream it needs has stopped (by name).
+    /// A stream that it needs has stopped with an explicit error.
     StoppedStream(SourceTabletId),
-    /// Its decision is on its way to the log.
+    /// Its decision is being appended to the transaction log.
     Log,
-    /// The initial copy of this stream is not over.
+    /// The initial copy of this stream has not finished.
     Copy(SourceTabletId),
     /// A replica tablet has not applied it.
     Apply(ReplicaTabletId),
 }
 
 impl Wait {
-    /// The cause as people and scripts see it.
+    /// Returns the cause as it is reported to operators and scripts.
     #[must_use]
     pub fn cause(self) -> Cause {
         match self {
@@ -44,7 +44,7 @@ impl Wait {
         }
     }
 
-    /// The stream waited for, where that is known.
+    /// Returns the stream being waited for, if known.
     #[must_use]
     pub fn stream(self) -> Option<SourceTabletId> {
         match self {
@@ -55,7 +55,7 @@ impl Wait {
     }
 }
 
-/// The cause of a wait, in the words of `explain` and of the metrics.
+/// The cause of a wait, as named by `explain` and the metrics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Cause {
@@ -64,9 +64,9 @@ pub enum Cause {
     Commit,
     /// Proof that every branch has been seen: a server's stream must pass a position.
     Discovery,
-    /// A stream has not passed the fence of its start.
+    /// A stream has not passed its start fence.
     StartFence,
-    /// Its cut: a transaction that comes before it is not decided.
+    /// The consistent cut: an earlier transaction is not decided.
     Cut,
     /// An earlier transaction of the same stream wrote one of its keys (`release = "atomic"`).
     EarlierWrite,
@@ -77,11 +77,11 @@ pub enum Cause {
     Apply,
     /// A stream that it needs has stopped.
     StoppedStream,
-    /// A stream that it needs is pulled by nobody.
+    /// A stream that it needs has no puller.
     NotPolled,
-    /// A replica tablet does not take a stream's writes.
+    /// A replica tablet is not accepting a stream's writes.
     BackPressure,
-    /// The transaction log does not take appends.
+    /// The transaction log is not accepting appends.
     Log,
     /// Another part of a marked transaction.
     Part,
@@ -97,12 +97,12 @@ impl fmt::Display for Cause {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct InvolvedView {
     pub stream: SourceTabletId,
-    /// Its Applying record has arrived.
+    /// Whether its Applying record has arrived.
     pub applying: bool,
     pub records: u64,
-    /// Write records that the Commit record counts, where it does.
+    /// The number of Write records according to the Commit record, if it has counts.
     pub expected: Option<u64>,
-    /// Where the stream last spoke of it; zero if it has not.
+    /// The position of the stream's last record of the transaction; zero if there is none.
     pub position: OpId,
 }
 
@@ -111,84 +111,84 @@ pub struct InvolvedView {
 pub struct TransactionView {
     pub id: TransactionId,
     pub source_id: String,
-    /// Where it stands, as far as that is durable.
+    /// Its status, considering only durable log entries.
     pub status: TransactionStatus,
-    /// When the log first heard of it.
+    /// When the transaction first appeared in the log.
     pub since: HybridTime,
-    /// Its commit hybrid time, once decided, else what its Commit record says.
+    /// Its commit hybrid time once it is decided; until then, the time in its Commit record.
     pub commit_time: Option<HybridTime>,
-    /// Its Commit record is known.
+    /// Whether its Commit record is known.
     pub commit_known: bool,
-    /// Who is involved, as far as is known.
+    /// The source tablets known to be involved.
     pub involved: Vec<InvolvedView>,
-    /// What it waits for; `None` when nothing waits.
+    /// What it waits for, if anything.
     pub waits_for: Option<Wait>,
-    /// One sentence that a person understands.
+    /// A human-readable explanation, in one sentence.
     pub text: String,
-    /// How many transactions wait behind it.
-    pub behind_it: u64,
+    /// How many transactions it blocks.
+    pub blocked_count: u64,
 }
 
-/// A stream as `status` shows it: what the log knows. Its puller knows the rest.
+/// The log's information about a stream, for `status`. The rest comes from its puller.
 #[derive(Clone, PartialEq, Debug)]
 pub struct StreamView {
     pub stream: SourceTabletId,
     pub name: String,
-    /// How far it is known to have come.
+    /// The position that the stream is known to have reached.
     pub received: OpId,
     /// The checkpoint: everything up to here is durable at the replica and in the log.
     pub durable: OpId,
-    /// What was acknowledged to the source.
+    /// The position acknowledged to the source.
     pub checkpointed: OpId,
-    /// How far the copy of each table is.
+    /// The progress of each table's copy.
     pub copies: Vec<TableCopy>,
-    /// What a whole copy waits for from other streams, for people.
+    /// A human-readable description of what a finished copy needs from other streams.
     pub copy_awaited: Option<String>,
-    /// It takes part; else it is on its way in, and nothing of it is seen.
-    pub takes_part: bool,
-    /// Its tables are known.
-    pub slot_stands: bool,
-    /// With a common clock: no SafeTime record has come yet.
+    /// Whether the stream has finished joining. Until then nothing of it is visible.
+    pub has_joined: bool,
+    /// Whether its slot exists and its tables are known.
+    pub has_slot: bool,
+    /// With a common clock: whether no SafeTime record has arrived yet.
     pub lacks_safe_time: bool,
 }
 
-/// Transactions by where they stand.
+/// Transaction counts by status.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct CountsView {
-    /// `CREATED` or `PENDING`.
+    /// `CREATED_COMMENT` or `PENDING`.
     pub pending: u64,
     /// `WAITING_TO_COMMIT`.
     pub waiting_to_commit: u64,
     /// `COMMITTED`.
     pub committed_not_applied: u64,
-    /// When the oldest that waits to commit was first heard of.
+    /// When the oldest transaction waiting to commit first appeared in the log.
     pub oldest_waiting: Option<HybridTime>,
 }
 
-/// How many waits behind waits are followed before the last is named. They form no circle, but a chain may be long.
+/// The maximum number of links followed in a chain of waits. Waits form no cycles, but a chain may be long.
 const CHAIN_MAX: usize = 64;
 
 impl Coordinator {
-    /// Every transaction that this name fits: untorn's number, the source's id, `stream:xid`, or a marker's id.
+    /// Returns every transaction that matches the name: untorn's ID, the source's ID, `stream:xid`, or a marker's ID.
     #[must_use]
     pub fn explain(&self, name: &str) -> Vec<TransactionView> {
-        named(self.state(), name).into_iter().map(|t| self.explain_one(t)).collect()
+        find_by_name(self.state(), name).into_iter().map(|t| self.explain_one(t)).collect()
     }
 
-    /// The transaction that has waited to commit for longest.
+    /// Returns the transaction that has waited longest to commit.
     #[must_use]
     pub fn oldest_waiting(&self) -> Option<TransactionView> {
         self.longest_waiting(1).pop()
     }
 
-    /// The transactions that have waited to commit for longest, the oldest first.
+    /// Returns the transactions that have waited longest to commit, oldest first.
     #[must_use]
-    pub fn longest_waiting(&self, most: usize) -> Vec<TransactionView> {
+    pub fn longest_waiting(&self, limit: usize) -> Vec<TransactionView> {
         let waiting = self.state().transactions.iter().filter(|t| t.status() == TransactionStatus::WaitingToCommit);
         let mut waiting: Vec<_> = waiting.map(|t| (t.since, t.id)).collect();
-        if waiting.len() > most {
-            waiting.select_nth_unstable(most);
-            waiting.truncate(most);
+        if waiting.len() > limit {
+            waiting.select_nth_unstable(limit);
+            waiting.truncate(limit);
         }
         waiting.sort_unstable();
         waiting.into_iter().filter_map(|(_, id)| Some(self.explain_one(self.state().transactions.get(id)?))).collect()
@@ -212,7 +212,7 @@ impl Coordinator {
                 applying: parts().next().is_some() && parts().all(|b| b.applying),
                 records: parts().map(|b| b.records).sum(),
                 expected: listed.iter().find(|i| i.stream == stream).and_then(|i| i.records),
-                position: parts().map(|b| b.mentioned).max().unwrap_or(OpId::ZERO),
+                position: parts().map(|b| b.last_position).max().unwrap_or(OpId::ZERO),
             }
         });
         let decided = transaction.decision.and_then(|d| match d.outcome {
@@ -227,9 +227,9 @@ impl Coordinator {
             commit_time: decided.or(commit.map(|c| c.time)),
             commit_known: commit.is_some(),
             involved: involved.collect(),
-            text: waits_for.map_or_else(|| "it waits for nothing".to_owned(), |wait| self.sentence(transaction, wait)),
+            text: waits_for.map_or_else(|| "it waits for nothing".to_owned(), |wait| self.describe(transaction, wait)),
             waits_for,
-            behind_it: behind(state, transaction),
+            blocked_count: count_blocked(state, transaction),
         }
     }
 
@@ -248,7 +248,7 @@ impl Coordinator {
         }
         let missing = match state.commit_laggard(transaction) {
             Some(stream) => Missing::Commit(Some(stream)),
-            None => self.root(transaction, state.missing(transaction)?, CHAIN_MAX),
+            None => self.root_cause(transaction, state.missing(transaction)?, CHAIN_MAX),
         };
         match missing.stream() {
             Some(stream) if self.pullers.why_stopped(stream).is_some() => Some(Wait::StoppedStream(stream)),
@@ -262,35 +262,35 @@ impl Coordinator {
         }
     }
 
-    /// Follows a wait for a place before the cut to the stream that holds that place: what the cut really waits for.
-    fn root(&self, transaction: &Transaction, missing: Missing, hops: usize) -> Missing {
+    /// Follows a chain of waits for the cut to the stream that blocks it, which is the root cause.
+    fn root_cause(&self, transaction: &Transaction, missing: Missing, hops: usize) -> Missing {
         let state = self.state();
         let Missing::Cut(stream, Some(first)) = missing else { return missing };
         let Some(blocker) = state.transactions.get(first).filter(|t| t.id != transaction.id) else { return missing };
         if hops == 0 {
             return missing;
         }
-        match state.missing(blocker).map(|missing| self.root(blocker, missing, hops - 1)) {
-            Some(Missing::Discovery(Some(holder)) | Missing::Cut(holder, _) | Missing::Applying(holder)) => {
-                Missing::Cut(holder, Some(first))
+        match state.missing(blocker).map(|missing| self.root_cause(blocker, missing, hops - 1)) {
+            Some(Missing::Discovery(Some(blocking)) | Missing::Cut(blocking, _) | Missing::Applying(blocking)) => {
+                Missing::Cut(blocking, Some(first))
             }
             _ => Missing::Cut(stream, Some(first)),
         }
     }
 
-    fn sentence(&self, transaction: &Transaction, wait: Wait) -> String {
+    fn describe(&self, transaction: &Transaction, wait: Wait) -> String {
         let state = self.state();
         let name = |stream: SourceTabletId| state.stream_name(stream);
         let other =
             |id: TransactionId| state.transactions.get(id).map_or_else(|| id.to_string(), |t| t.source.to_string());
-        let lacking = |before: &str| {
+        let lacking = |prefix: &str| {
             let marked = state.markers.open_of(self.groups.root(state, transaction.id));
-            let away = if self.questions.is_unanswered() {
+            let suffix = if self.queries.has_unresponsive_server() {
                 "; no part is given up while a server does not answer"
             } else {
                 ""
             };
-            marked.map_or_else(String::new, |marked| format!("{before}{}{away}", marked.lacks()))
+            marked.map_or_else(String::new, |marked| format!("{prefix}{}{suffix}", marked.describe_missing()))
         };
         match wait {
             Wait::Log => "the transaction log is storing its decision".into(),
@@ -330,8 +330,8 @@ impl Coordinator {
                     format!("the source has not committed it, and {} is still sending its writes", name(stream))
                 }
                 Missing::Applying(stream) => {
-                    let is_it = state.overdue().is_some_and(|(overdue, _)| overdue.id == transaction.id);
-                    match self.overdue().filter(|_| is_it) {
+                    let is_overdue = state.overdue().is_some_and(|(overdue, _)| overdue.id == transaction.id);
+                    match self.overdue().filter(|_| is_overdue) {
                         Some((_, cause)) => cause.to_string(),
                         None => {
                             format!("{} has not sent all of its writes: the Applying record is missing", name(stream))
@@ -373,22 +373,22 @@ impl Coordinator {
         }
     }
 
-    /// The stream that holds safe time back, while something is committed at the source and not shown.
+    /// Returns the stream that holds back safe time while a transaction is committed at the source but not yet visible.
     #[must_use]
-    pub fn held_by(&self) -> Option<SourceTabletId> {
+    pub fn safe_time_blocker(&self) -> Option<SourceTabletId> {
         let state = self.state();
         if let Some((_, id)) = state.undecided.first() {
             let transaction = state.transactions.get(*id)?;
-            return self.root(transaction, state.missing(transaction)?, CHAIN_MAX).stream();
+            return self.root_cause(transaction, state.missing(transaction)?, CHAIN_MAX).stream();
         }
         if state.commit_order != CommitOrder::CommonClock {
             return None;
         }
         let live = state.streams.iter().filter(|s| !s.left);
-        live.min_by_key(|s| (s.safe_time_heard, s.safe_time)).map(|s| s.stream)
+        live.min_by_key(|s| (s.has_safe_time, s.safe_time)).map(|s| s.stream)
     }
 
-    /// What the log knows of every stream that has not left.
+    /// Returns the log's information about every stream that has not left.
     #[must_use]
     pub fn streams(&self) -> Vec<StreamView> {
         let live = self.state().streams.iter().filter(|s| !s.left);
@@ -400,32 +400,32 @@ impl Coordinator {
             checkpointed: s.acknowledged,
             copies: s.copies.clone(),
             copy_awaited: self.copy_awaited(s),
-            takes_part: s.joining.is_none(),
-            slot_stands: s.slot.is_some() && !(self.state().generation.is_joining() && s.copies.is_empty()),
-            lacks_safe_time: self.state().commit_order == CommitOrder::CommonClock && !s.safe_time_heard,
+            has_joined: s.joining.is_none(),
+            has_slot: s.slot.is_some() && !(self.state().generation.is_joining() && s.copies.is_empty()),
+            lacks_safe_time: self.state().commit_order == CommitOrder::CommonClock && !s.has_safe_time,
         })
         .collect()
     }
 
-    /// What a whole copy of the stream waits for from other streams, for people.
+    /// Describes what a finished copy of the stream needs from other streams.
     fn copy_awaited(&self, stream: &StreamRecord) -> Option<String> {
-        let whole = stream.copies.iter().filter_map(|copy| Some((copy, copy.to_show()?.0)));
-        whole.into_iter().find_map(|(copy, base)| {
+        let ready = stream.copies.iter().filter_map(|copy| Some((copy, copy.as_ready()?.0)));
+        ready.into_iter().find_map(|(copy, base)| {
             if distributed::is_distributed(self.state(), &copy.table) {
-                return distributed::why_incomplete(self.state(), &copy.table, |_, copy| copy.to_show().is_some());
+                return distributed::why_incomplete(self.state(), &copy.table, |_, copy| copy.as_ready().is_some());
             }
-            let other = self.replacing().awaited(&copy.table, &[(stream.stream, copy.table.clone(), base)])?;
-            Some(replacing::waits_for(&copy.table, &other.name))
+            let other = self.replacement_rules().awaited(&copy.table, &[(stream.stream, copy.table.clone(), base)])?;
+            Some(replacing::waiting_message(&copy.table, &other.name))
         })
     }
 
-    /// When the oldest transaction that is not decided was first heard of: how old the oldest provisional record may be.
+    /// Returns when the oldest undecided transaction first appeared in the log, which bounds the age of provisional records.
     #[must_use]
     pub fn oldest_undecided(&self) -> Option<HybridTime> {
         self.state().transactions.iter().filter(|t| t.decision.is_none()).map(|t| t.since).min()
     }
 
-    /// Transactions by where they stand. Looks at every one.
+    /// Counts transactions by status. Scans all of them.
     #[must_use]
     pub fn transaction_counts(&self) -> CountsView {
         let mut counts = CountsView::default();
@@ -444,22 +444,20 @@ impl Coordinator {
         counts
     }
 
-    /// The commit time of the oldest commit that readers at safe time do not see. Who reads the replica by himself does not see
-    /// what it has not applied either; everyone else waits for it.
+    /// Returns the time of the oldest commit that readers at safe time do not see. For a replica that is read directly, this includes commits that are not applied yet; other readers wait for those.
     #[must_use]
     pub fn oldest_invisible(&self) -> Option<HybridTime> {
         let state = self.state();
         let undecided = state.undecided.first().map(|(time, _)| *time);
         let commit = |id: TransactionId| Some(state.transactions.get(id)?.commit.as_ref()?.time);
-        let unapplied = || state.work.all().iter().find_map(|(_, piece)| piece.transaction().and_then(commit));
+        let unapplied = || state.work.all().iter().find_map(|(_, item)| item.transaction().and_then(commit));
         let unapplied = self.is_read_directly().then(unapplied).flatten();
         undecided.into_iter().chain(unapplied).min()
     }
 }
 
-/// How many transactions wait behind this one: with a common clock those committed later, which safe time does not reach
-/// before it; without one, the commits behind its own in its streams.
-fn behind(state: &State, transaction: &Transaction) -> u64 {
+/// Returns how many transactions this one blocks. With a common clock, these are the later commits, which safe time cannot reach before it; without one, the commits that follow it in its streams.
+fn count_blocked(state: &State, transaction: &Transaction) -> u64 {
     if transaction.decision.is_some() {
         return 0;
     }
@@ -467,18 +465,18 @@ fn behind(state: &State, transaction: &Transaction) -> u64 {
         let Some(commit) = &transaction.commit else { return 0 };
         return state.undecided.range((commit.time, TransactionId(transaction.id.0 + 1))..).count() as u64;
     }
-    let mut behind = BTreeSet::new();
+    let mut blocked = BTreeSet::new();
     for branch in &transaction.branches {
-        let places = state.stream(branch.stream).into_iter().flat_map(|s| &s.places);
-        let after = places.skip_while(|place| match place {
-            Place::Prepare { transaction: id, .. } | Place::Commit { transaction: id } => *id != transaction.id,
+        let events = state.stream(branch.stream).into_iter().flat_map(|s| &s.cut_queue);
+        let after = events.skip_while(|event| match event {
+            CutEvent::Prepare { transaction: id, .. } | CutEvent::Commit { transaction: id } => *id != transaction.id,
         });
-        behind.extend(after.filter_map(|place| match place {
-            Place::Commit { transaction: id } if *id != transaction.id => Some(*id),
+        blocked.extend(after.filter_map(|event| match event {
+            CutEvent::Commit { transaction: id } if *id != transaction.id => Some(*id),
             _ => None,
         }));
     }
-    behind.len() as u64
+    blocked.len() as u64
 }
 
 #[cfg(test)]
@@ -486,7 +484,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_words_of_every_cause_and_status() {
+    fn every_cause_and_status_keeps_its_name() {
         use Cause::{
             Apply, Applying, BackPressure, Commit, Copy, Cut, Discovery, EarlierWrite, GidInUse, Log, NotPolled,
             StartFence, StoppedStream,

@@ -1,10 +1,10 @@
-//! Copies of a source with a common clock: subscribed, named, listed, shown. `state/generation.rs` has the rule and its reasons.
+//! Copies of a source with a common clock: subscribe, choose the copy's time, list the tables, make the copy visible. `state/generation.rs` has the rule and its reasons.
 
-use super::recopying::Recopied;
+use super::recopying::RecopiedTables;
 use super::{Coordinator, Subscription};
 use crate::coordinator::log::{CdcItem, CopyState, Item};
 use crate::coordinator::state::{ReadPoint, StreamRecord};
-use crate::record::{HybridTime, OpId, SourceTabletId, means_table};
+use crate::record::{HybridTime, OpId, SourceTabletId, matches_table};
 use std::collections::BTreeSet;
 
 impl Coordinator {
@@ -12,16 +12,16 @@ impl Coordinator {
         self.state().streams.iter().filter(|record| !record.left)
     }
 
-    /// Every stream leaves, and joins again under its name.
+    /// Starts a generation: every stream leaves, and joins again under the same name.
     pub(super) fn begin_generation(&mut self, now: HybridTime) {
         let first = self.state().streams.len() as u32;
-        let joined = self.live().zip(first..).map(|(record, number)| Item::StreamJoined {
-            stream: SourceTabletId(number),
+        let joined = self.live().zip(first..).map(|(record, id)| Item::StreamJoined {
+            stream: SourceTabletId(id),
             name: record.name.clone(),
             at: HybridTime::MIN,
         });
-        let begun = Item::Cdc(CdcItem::GenerationBegun { first: SourceTabletId(first) });
-        let items: Vec<_> = [begun].into_iter().chain(joined).collect();
+        let started = Item::Cdc(CdcItem::GenerationBegun { first: SourceTabletId(first) });
+        let items: Vec<_> = [started].into_iter().chain(joined).collect();
         self.log.add_together(now, items);
         self.settle(now);
     }
@@ -30,12 +30,12 @@ impl Coordinator {
         let Subscription { start, since, identity } = subscription;
         let (state, generation) = (self.state(), &self.state().generation);
         let slot = Item::Slot { stream, start, identity };
-        if self.before_copy().is_none() {
+        if self.copy_wait_reason().is_none() {
             if since.max(generation.copied_at) == HybridTime::MIN {
                 return self.log.add(now, slot);
             }
             if state.streams.iter().any(|record| record.slot.is_some()) {
-                // The others are being read already: it cannot begin without them.
+                // The other streams are already being read, and this one cannot start without them.
                 return self.begin_generation(now);
             }
             self.log.add(now, Item::Cdc(CdcItem::GenerationBegun { first: SourceTabletId(0) }));
@@ -43,8 +43,8 @@ impl Coordinator {
         self.log.add_together(now, [Item::Cdc(CdcItem::Subscribed { since }), slot]);
     }
 
-    /// What a generation waits for whose copy has no time yet.
-    pub(super) fn before_copy(&self) -> Option<String> {
+    /// Describes what a joining generation waits for before its copy's time can be chosen.
+    pub(super) fn copy_wait_reason(&self) -> Option<String> {
         let generation = &self.state().generation;
         (generation.is_joining() && generation.copy.is_none()).then(|| {
             match self.live().find(|record| record.slot.is_none()) {
@@ -54,7 +54,7 @@ impl Coordinator {
         })
     }
 
-    /// Names the copy's time, or shows the copy, if that is due.
+    /// Chooses the copy's time, or makes the copy visible, if either is due.
     pub(super) fn advance_source_copy(&mut self, now: HybridTime) {
         let (state, generation) = (self.state(), &self.state().generation);
         let safe = state.safe.map_or(HybridTime::MIN, |(_, safe)| safe);
@@ -73,14 +73,14 @@ impl Coordinator {
         }
     }
 
-    /// The replica tablets hear of a table's copy before anything else of the stream: they keep what lies above its rows.
+    /// Notifies the replica tablets of a table's copy before anything else from the stream, so that they retain the versions after its base.
     pub(super) fn begin_source_copy(&mut self, now: HybridTime, stream: SourceTabletId) {
         let Some(copy) = &self.state().generation.copy else { return };
-        let begun: Vec<_> = copy.tables.iter().map(|table| running(stream, table, copy.time)).collect();
-        begun.into_iter().for_each(|item| self.log.add(now, item));
+        let items: Vec<_> = copy.tables.iter().map(|table| running(stream, table, copy.time)).collect();
+        items.into_iter().for_each(|item| self.log.add(now, item));
     }
 
-    /// The stream's tablet has these tables at the time. Answers those that it is to copy.
+    /// Records that the stream's tablet has these tables at `time`. Returns those that it must copy.
     pub(super) fn list_tables(
         &mut self,
         now: HybridTime,
@@ -90,20 +90,20 @@ impl Coordinator {
     ) -> Vec<String> {
         let (state, generation) = (self.state(), &self.state().generation);
         let Some(copy) = generation.copy.as_ref().filter(|copy| copy.time == time) else { return Vec::new() };
-        let has: BTreeSet<&String> = tables.iter().collect();
-        let mut wanted: BTreeSet<&String> = copy.tables.iter().collect();
+        let present: BTreeSet<&String> = tables.iter().collect();
+        let mut requested: BTreeSet<&String> = copy.tables.iter().collect();
         if generation.is_joining() {
-            wanted.extend(&has);
-            wanted.extend(state.stream(stream).into_iter().flat_map(|s| &s.copies).map(|part| &part.table));
+            requested.extend(&present);
+            requested.extend(state.stream(stream).into_iter().flat_map(|s| &s.copies).map(|part| &part.table));
         }
         let (mut items, mut to_copy) = (Vec::new(), Vec::new());
-        for table in wanted {
+        for table in requested {
             match state.table_copy(stream, table).map(|part| part.state) {
                 Some(CopyState::Done { base, .. }) if base == time => continue,
                 Some(CopyState::Running { base, .. }) if base == time => {}
                 _ => items.push(running(stream, table, time)),
             }
-            if has.contains(table) {
+            if present.contains(table) {
                 to_copy.push(table.clone());
             } else {
                 let state = CopyState::Done { base: time, snapshot: OpId::ZERO, rows: 0 };
@@ -115,24 +115,24 @@ impl Coordinator {
         to_copy
     }
 
-    /// Somebody asks for a copy of one table, or else of everything.
+    /// Handles a request to recopy one table, or everything if no table is given.
     pub(super) fn recopy_source(
         &mut self,
         now: HybridTime,
         stream: Option<&str>,
         table: Option<&str>,
-    ) -> Result<Recopied, String> {
+    ) -> Result<RecopiedTables, String> {
         let state = self.state();
         if let Some(name) = stream.filter(|name| state.stream_named(name).is_none()) {
             return Err(format!("there is no source tablet {name:?}"));
         }
         let known = state.tables.all().filter_map(|id| Some(state.tables.get(id)?.name.clone()));
-        let mut tables: Vec<String> = known.filter(|known| table.is_none_or(|name| means_table(name, known))).collect();
-        // What was given up may have committed above safe time.
-        let is_whole = !state.generation.is_joining() && state.disputes.given_up().is_empty();
-        match (table, state.safe.filter(|_| is_whole)) {
+        let mut tables: Vec<String> = known.filter(|known| table.is_none_or(|name| matches_table(name, known))).collect();
+        // A skipped transaction may have committed after safe time.
+        let is_intact = !state.generation.is_joining() && state.disputes.skipped().is_empty();
+        match (table, state.safe.filter(|_| is_intact)) {
             (Some(table), _) if tables.is_empty() => return Err(format!("no table {table} is replicated")),
-            (Some(_), Some((_, safe))) => self.name_table_copy(now, safe, tables.clone())?,
+            (Some(_), Some((_, safe))) => self.start_table_copy(now, safe, tables.clone())?,
             _ => {
                 tables = vec!["every table".to_owned()];
                 self.begin_generation(now);
@@ -141,19 +141,19 @@ impl Coordinator {
         Ok(self.live().flat_map(|record| tables.iter().map(|table| (record.name.clone(), table.clone()))).collect())
     }
 
-    fn name_table_copy(&mut self, now: HybridTime, time: HybridTime, mut tables: Vec<String>) -> Result<(), String> {
+    fn start_table_copy(&mut self, now: HybridTime, time: HybridTime, mut tables: Vec<String>) -> Result<(), String> {
         if let Some(part) = self
             .live()
             .flat_map(|record| &record.copies)
-            .find(|part| part.shown == Some(time) && tables.contains(&part.table))
+            .find(|part| part.visible_base == Some(time) && tables.contains(&part.table))
         {
             return Err(format!("{} is a copy of the source's newest safe time: nothing has come since", part.table));
         }
         tables.extend(self.state().generation.copy.iter().flat_map(|copy| copy.tables.clone()));
         tables.sort_unstable();
         tables.dedup();
-        let begun = self.live().flat_map(|record| tables.iter().map(|table| running(record.stream, table, time)));
-        let mut items: Vec<_> = begun.collect();
+        let started = self.live().flat_map(|record| tables.iter().map(|table| running(record.stream, table, time)));
+        let mut items: Vec<_> = started.collect();
         items.push(Item::Cdc(CdcItem::CopyNamed { time, tables }));
         self.log.add_together(now, items);
         Ok(())

@@ -1,11 +1,8 @@
 //! Transactions that wait for each other are decided together (rule "markers").
 //!
-//! A transaction **needs** the earlier writers of its rows, and the other parts of its marked transactions. Parts commit at
-//! different moments, so needs form circles: T wrote a row before U on one server, and U before T on another. A **group** is a
-//! strongly connected component of these needs. It is decided when no member lacks anything, and all that it needs is decided.
+//! A transaction **needs** the earlier writers of its rows, and the other parts of its marked transactions. Parts commit at different times, so these dependencies can form cycles: T wrote a row before U on one server, and U before T on another. A **group** is a strongly connected component of the dependency graph. It is decided when every member's own gate is open, and all its dependencies are decided.
 //!
-//! A group waits for one need at a time, so the waits form trees. A wait that would lead back to the group itself closes a circle,
-//! and the groups on it become one. Nothing here is in the log: a new leader finds the same groups again.
+//! A group waits for one dependency at a time, so the waits form trees. A wait that would lead back to the group itself closes a cycle, and the groups on that cycle are merged. None of this is in the log: a new leader finds the same groups again.
 
 use crate::coordinator::state::{Branch, Missing, State};
 use crate::record::{BranchId, SourceTabletId, TransactionId};
@@ -14,28 +11,28 @@ use std::collections::BTreeMap;
 
 pub(super) type Members = SmallVec<[TransactionId; 2]>;
 
-/// What is to happen with a transaction.
+/// Whether a transaction can be committed, or what it waits for.
 pub(super) enum Readiness {
-    /// These may be committed, and only together.
+    /// These transactions may be committed, but only together.
     Ready(Members),
-    /// It needs the decision on this one.
+    /// It needs the decision on this transaction.
     Needs(TransactionId),
-    /// This member of its group lacks something of its own.
+    /// This member of its group lacks something other than a decision.
     Lacks(TransactionId, Missing),
 }
 
 #[derive(Clone, Debug, Default, Hash, PartialEq)]
 pub(super) struct Groups {
-    /// By name, which is one of its members.
+    /// Groups by name. A group's name is the ID of one of its members.
     waiting: BTreeMap<TransactionId, WaitingGroup>,
-    /// The names of groups, by their other members.
+    /// Maps the other members of each group to its name.
     names: BTreeMap<TransactionId, TransactionId>,
 }
 
 #[derive(Clone, Debug, Hash, PartialEq)]
 struct WaitingGroup {
     members: Members,
-    /// Needs that are still to be waited for.
+    /// Dependencies that have yet to be waited for.
     needs: Members,
     awaited: Option<AwaitedNeed>,
 }
@@ -43,12 +40,12 @@ struct WaitingGroup {
 #[derive(Clone, Copy, Debug, Hash, PartialEq)]
 struct AwaitedNeed {
     need: TransactionId,
-    /// Where the waits ended when they were last followed. It keeps long chains from being walked again.
+    /// The end of the chain of waits when it was last followed. Avoids walking long chains repeatedly.
     root: TransactionId,
 }
 
 impl Groups {
-    /// Looks at an undecided transaction's group. One that is ready is forgotten here.
+    /// Evaluates an undecided transaction's group. A group that is ready is removed.
     pub(super) fn examine(&mut self, state: &State, id: TransactionId) -> Readiness {
         let mut name = self.name(id);
         if let Some(awaited) = self.awaited(state, name) {
@@ -71,17 +68,17 @@ impl Groups {
             }
             let root = self.root(state, need);
             if root != name {
-                self.shorten(state, need, root);
+                self.compress_path(state, need, root);
                 group.awaited = Some(AwaitedNeed { need, root });
                 break Readiness::Needs(need);
             }
-            name = self.close_circle(name, &mut group, need);
+            name = self.merge_cycle(name, &mut group, need);
         };
         self.waiting.insert(name, group);
         readiness
     }
 
-    /// The name of the group that a transaction waits for in the end.
+    /// Returns the name of the group that a transaction ultimately waits for.
     pub(super) fn root(&self, state: &State, id: TransactionId) -> TransactionId {
         let mut name = self.name(id);
         while let Some(next) = self.next(state, name) {
@@ -102,13 +99,13 @@ impl Groups {
         self.waiting.get(&name)?.awaited.filter(|awaited| state.is_undecided(awaited.need))
     }
 
-    /// One step towards the root. While the old root is undecided, so is everything on the way there.
+    /// Takes one step towards the root. While the cached root is undecided, so is everything on the path to it.
     fn next(&self, state: &State, name: TransactionId) -> Option<TransactionId> {
         let AwaitedNeed { need, root } = self.awaited(state, name)?;
         Some(self.name(if state.is_undecided(root) { root } else { need }))
     }
 
-    fn shorten(&mut self, state: &State, from: TransactionId, root: TransactionId) {
+    fn compress_path(&mut self, state: &State, from: TransactionId, root: TransactionId) {
         let mut name = self.name(from);
         while let Some(next) = self.next(state, name) {
             if let Some(WaitingGroup { awaited: Some(awaited), .. }) = self.waiting.get_mut(&name) {
@@ -118,8 +115,8 @@ impl Groups {
         }
     }
 
-    /// Takes in the groups on the way from a need back to this one. Answers the new name: the larger group keeps its own.
-    fn close_circle(
+    /// Merges the groups on the path from a dependency back to this group. Returns the new name, which is that of the larger group.
+    fn merge_cycle(
         &mut self,
         mut name: TransactionId,
         group: &mut WaitingGroup,
@@ -145,18 +142,18 @@ impl Groups {
         Readiness::Ready(members)
     }
 
-    /// What a group needs outside itself: at least one need if there is any, and not many more than it has members.
+    /// Returns a group's dependencies outside itself: at least one if there are any, and not many more than it has members.
     fn needs(&self, state: &State, name: TransactionId, members: &[TransactionId]) -> Result<Members, Readiness> {
         let is_outside = |id: &TransactionId| self.name(*id) != name;
         let mut needs = Members::new();
-        // Of the branches that wait for every earlier one, the last in each stream speaks for the others.
+        // Among the branches that wait for every earlier branch, the last one in each stream covers the others.
         let mut last: BTreeMap<SourceTabletId, &Branch> = BTreeMap::new();
         for member in members.iter().filter_map(|id| state.transactions.get(*id)) {
-            if let Some(missing) = state.missing_of_its_own(member) {
+            if let Some(missing) = state.missing_except_decisions(member) {
                 return Err(Readiness::Lacks(member.id, missing));
             }
             needs.extend(state.markers.other_parts(member.id).filter(is_outside));
-            let branches = member.branches.iter().filter(|branch| !branch.inside);
+            let branches = member.branches.iter().filter(|branch| !branch.inside_cut);
             for (branch, &after) in branches.flat_map(|branch| branch.after().iter().map(move |after| (branch, after)))
             {
                 if after != BranchId::every_earlier(branch.stream) {

@@ -3,7 +3,7 @@
 use super::{Coordinator, Promise};
 use crate::coordinator::log::{IncidentItem, Item};
 use crate::problem::{Kind, Problem, Server};
-use crate::record::{HybridTime, SourceTabletId, means_table};
+use crate::record::{HybridTime, SourceTabletId, matches_table};
 
 impl Coordinator {
     pub fn handle_incident(&mut self, now: HybridTime, item: IncidentItem) -> Promise<()> {
@@ -11,15 +11,14 @@ impl Coordinator {
         self.log.promise(())
     }
 
-    /// A stream has stopped at this problem. A server that went back in time may soon look as if it had not, so that
-    /// stop is stored.
+    /// Handles a problem that stopped a stream. A rewind is stored as an incident, because a rewound server may soon look normal again.
     pub fn handle_stream_problem(&mut self, now: HybridTime, stream: SourceTabletId, problem: &Problem) {
         if problem.kind == Kind::SourceRewound && self.rewound(stream).is_none() {
             self.handle_incident(now, IncidentItem::Rewound { stream, message: problem.message.clone() });
         }
     }
 
-    /// Where the log is kept; empty where nowhere.
+    /// Returns the log's location; empty if it has none.
     #[must_use]
     pub fn data_dir(&self) -> &str {
         &self.settings.data_dir
@@ -30,7 +29,7 @@ impl Coordinator {
         self.settings.config_file.as_deref()
     }
 
-    /// Why the stream stays stopped until an operator acts, if its server went back in time.
+    /// If the stream's server was rewound, returns the problem that keeps the stream stopped until an operator acts.
     #[must_use]
     pub fn rewound(&self, stream: SourceTabletId) -> Option<Problem> {
         let (message, name) = (self.state().incidents.rewound.get(&stream)?, self.state().stream_name(stream));
@@ -38,7 +37,7 @@ impl Coordinator {
         Some(problem.with_remedy("if the former server is back, `untorn retry` checks it again"))
     }
 
-    /// An operator asks for another attempt: the histories of rewound servers are checked again.
+    /// Handles an operator's retry: the histories of rewound servers are checked again.
     pub fn handle_retry(&mut self, now: HybridTime) -> Promise<()> {
         for stream in self.state().incidents.rewound.keys().copied().collect::<Vec<_>>() {
             self.handle_incident(now, IncidentItem::Resumed { stream });
@@ -46,7 +45,7 @@ impl Coordinator {
         self.log.promise(())
     }
 
-    /// An operator accepts the transactions that were shown in part. Returns whether the latest of them has this name.
+    /// Closes the incident for partially visible transactions if `name` is the latest of them, and returns whether it is.
     pub fn handle_accept_partial(&mut self, now: HybridTime, name: &str) -> Promise<bool> {
         if self.state().incidents.partial.as_ref().is_none_or(|partial| partial.latest != name) {
             return Promise { after: self.durable(), value: false };
@@ -55,10 +54,10 @@ impl Coordinator {
         self.log.promise(true)
     }
 
-    /// An operator accepts the open incidents of a table, or of all with `*`. Returns the tables.
+    /// Closes the open incidents of a table, or of all tables for `*`, at an operator's request. Returns the affected tables.
     pub fn handle_accept_table(&mut self, now: HybridTime, name: &str) -> Promise<Vec<String>> {
         let open = self.state().incidents.tables.iter().filter(|(_, incident)| incident.is_open);
-        let parts = open.map(|(part, _)| part.clone()).filter(|(_, table)| name == "*" || means_table(name, table));
+        let parts = open.map(|(part, _)| part.clone()).filter(|(_, table)| name == "*" || matches_table(name, table));
         let mut tables = Vec::new();
         for (stream, table) in parts.collect::<Vec<_>>() {
             tables.push(table.clone());

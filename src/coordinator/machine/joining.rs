@@ -1,72 +1,69 @@
-//! Streams that join a log whose start is over, and streams that leave it: what the machine does about them.
+//! Handling of streams that join a log after its start phase, and of streams that leave it.
 
-use super::replacing::is_there;
+use super::replacing::was_visible;
 use super::{Coordinator, distributed};
 use crate::coordinator::log::{CommitOrder, CopyState, Item};
-use crate::coordinator::state::{Joining, Start, StreamRecord, TableCopy};
+use crate::coordinator::state::{Joining, StartPhase, StreamRecord, TableCopy};
 use crate::planted::{Bug, planted};
 use crate::record::{HybridTime, OpId, SourceTabletId};
 
 impl Coordinator {
-    /// The streams that a configuration with these names would let go of. With a common clock there are none.
+    /// Returns the streams that a configuration with these names would remove. With a common clock there are none.
     #[must_use]
     pub fn unconfigured(&self, names: &[&str]) -> Vec<(SourceTabletId, String)> {
         if self.state().commit_order == CommitOrder::CommonClock {
             return Vec::new();
         }
-        let is_gone = |s: &&StreamRecord| !s.left && !names.contains(&s.name.as_str());
-        self.state().streams.iter().filter(is_gone).map(|s| (s.stream, s.name.clone())).collect()
+        let is_removed = |s: &&StreamRecord| !s.left && !names.contains(&s.name.as_str());
+        self.state().streams.iter().filter(is_removed).map(|s| (s.stream, s.name.clone())).collect()
     }
 
-    /// The streams of the configuration: joins those that the log does not know, and lets go of those that it does not
-    /// name any more. Answers the names of those that it let go of.
+    /// Applies the configured list of streams: joins those that the log does not know, and removes those that are no longer listed. Returns the names of the removed streams.
     pub fn handle_configured(&mut self, now: HybridTime, names: &[&str]) -> Vec<String> {
-        let gone = self.unconfigured(names);
-        for (stream, _) in &gone {
+        let removed = self.unconfigured(names);
+        for (stream, _) in &removed {
             self.remove_stream(now, *stream, true);
         }
         for name in names {
             self.handle_stream_joined(now, name);
         }
         self.settle(now);
-        gone.into_iter().map(|(_, name)| name).collect()
+        removed.into_iter().map(|(_, name)| name).collect()
     }
 
-    /// A stream that cannot go on where it was, because its slot or its server is another, leaves and joins anew under its
-    /// name: its slot is made again, and its tables are read by nobody until they are shown
-    /// ([`crate::coordinator::State::unreadable`]).
+    /// Makes a stream leave and join again under the same name, because its slot or server was replaced and it cannot resume. Its slot is recreated, and its tables are unreadable until they are visible again ([`crate::coordinator::State::unreadable`]).
     pub(super) fn rejoin(&mut self, now: HybridTime, stream: SourceTabletId) {
         let name = self.state().stream_name(stream).to_owned();
-        self.remove_stream(now, stream, !self.has_been_seen(&name));
+        self.remove_stream(now, stream, !self.was_ever_visible(&name));
         self.handle_stream_joined(now, &name);
         self.settle(now);
     }
 
-    /// Whether readers have seen anything of a source tablet: else nobody misses it.
-    pub(super) fn has_been_seen(&self, name: &str) -> bool {
+    /// Whether any rows of a source tablet were ever visible. If not, no reader can miss them.
+    pub(super) fn was_ever_visible(&self, name: &str) -> bool {
         let mut of_name = self.state().streams.iter().filter(|stream| stream.name == name);
-        of_name.any(|stream| stream.copies.iter().any(is_there))
+        of_name.any(|stream| stream.copies.iter().any(was_visible))
     }
 
-    /// A stream leaves; its rows are hidden from here on. `gone`: its tables are nothing that anybody waits for.
-    fn remove_stream(&mut self, now: HybridTime, stream: SourceTabletId, gone: bool) {
-        distributed::hide_tables_held_by(&mut self.log, now, stream);
+    /// Makes a stream leave, and hides its rows from this entry on. `is_permanent` means that readers do not wait for its tables to return.
+    fn remove_stream(&mut self, now: HybridTime, stream: SourceTabletId, is_permanent: bool) {
+        distributed::hide_tables_with_shards_on(&mut self.log, now, stream);
         let time = self.log.next_time(now);
         let copies = self.state().stream(stream).map_or(&[][..], |record| &record.copies);
         for table in copies.iter().map(|copy| copy.table.clone()).collect::<Vec<_>>() {
-            self.log.add(now, Item::CopyHidden { stream, table, time, gone });
+            self.log.add(now, Item::CopyHidden { stream, table, time, gone: is_permanent });
         }
         self.log.add(now, Item::StreamLeft { stream });
     }
 
-    /// Takes streams in as far as they are: counts them once they are copied, and shows them once they may be seen.
+    /// Advances joining streams: includes them in rounds once they are copied, and makes them visible once that is safe.
     pub(super) fn admit_streams(&mut self, now: HybridTime) {
-        if self.state().start != Start::Over {
+        if self.state().start != StartPhase::Complete {
             return;
         }
-        let on_its_way = self.state().streams.iter().filter(|s| !s.left);
-        let on_its_way: Vec<_> = on_its_way.filter_map(|s| Some((s.stream, s.joining.clone()?))).collect();
-        for (stream, joining) in on_its_way {
+        let active = self.state().streams.iter().filter(|s| !s.left);
+        let joining_streams: Vec<_> = active.filter_map(|s| Some((s.stream, s.joining.clone()?))).collect();
+        for (stream, joining) in joining_streams {
             let Some(record) = self.state().stream(stream) else { continue };
             match joining {
                 Joining::Copying => {
@@ -77,43 +74,42 @@ impl Coordinator {
                 }
                 Joining::Counted | Joining::Fenced(_) => {}
                 Joining::Passed { upto } => {
-                    if self.may_be_shown(stream, upto) {
-                        self.show_stream(now, stream);
+                    if self.may_become_visible(stream, upto) {
+                        self.make_stream_visible(now, stream);
                     }
                 }
             }
         }
     }
 
-    /// Whether a stream on its way in can be seen whole: its copies are there, nobody waits for another's, and everything is decided
-    /// that committed before them.
-    fn may_be_shown(&mut self, stream: SourceTabletId, mut upto: Vec<(SourceTabletId, OpId)>) -> bool {
+    /// Whether a joining stream can be made visible atomically: its copies are finished, none waits for another stream's copy, and everything that committed before them is decided.
+    fn may_become_visible(&mut self, stream: SourceTabletId, mut upto: Vec<(SourceTabletId, OpId)>) -> bool {
         let copies = self.state().stream(stream).map_or(&[][..], |record| &record.copies);
-        // One that is over was shown by a join that was stopped between two entries, as joins once could be.
-        let is_whole = copies.iter().all(|copy| copy.to_show().is_some() || copy.is_over());
+        // A copy may already be visible if a join was interrupted between two entries, which earlier versions allowed.
+        let is_copied = copies.iter().all(|copy| copy.as_ready().is_some() || copy.is_complete());
         let waits = copies.iter().any(|copy| {
             !distributed::is_distributed(self.state(), &copy.table)
-                && self.replacing().awaited(&copy.table, &[]).is_some()
+                && self.replacement_rules().awaited(&copy.table, &[]).is_some()
         });
-        upto.extend(copies.iter().filter_map(|copy| Some((stream, copy.to_show()?.1))));
+        upto.extend(copies.iter().filter_map(|copy| Some((stream, copy.as_ready()?.1))));
         upto.retain(|(stream, _)| self.state().stream(*stream).is_some_and(|record| !record.left));
         let mut upto = upto.into_iter();
-        is_whole
+        is_copied
             && !waits
             && !self.first_copies_wait_for_parts()
             && (planted(Bug::JoinShownAtOnce)
                 || upto.all(|(stream, at)| self.blockers.is_decided_upto(self.log.state(), stream, at)))
     }
 
-    fn show_stream(&mut self, now: HybridTime, stream: SourceTabletId) {
+    fn make_stream_visible(&mut self, now: HybridTime, stream: SourceTabletId) {
         let time = self.log.next_time(now);
         let copies = self.state().stream(stream).map_or(&[][..], |record| &record.copies);
-        let shown = |copy: &TableCopy| {
-            Some(Item::CopyShown { stream, table: copy.table.clone(), base: copy.to_show()?.0, time })
+        let to_item = |copy: &TableCopy| {
+            Some(Item::CopyShown { stream, table: copy.table.clone(), base: copy.as_ready()?.0, time })
         };
-        // Its part of a distributed table follows, together with the others.
+        // Its part of a distributed table becomes visible later, together with the other parts.
         let copies = copies.iter().filter(|copy| !distributed::is_distributed(self.state(), &copy.table));
-        let shown: Vec<_> = copies.filter_map(shown).chain([Item::StreamShown { stream, time }]).collect();
-        self.log.add_together(now, shown);
+        let items: Vec<_> = copies.filter_map(to_item).chain([Item::StreamShown { stream, time }]).collect();
+        self.log.add_together(now, items);
     }
 }

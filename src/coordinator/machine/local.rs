@@ -1,4 +1,4 @@
-//! The decisions on tables of one's own. Who may commit is settled before, by [`crate::local::Ledger`].
+//! Decisions on local tables. Which transactions may commit is determined beforehand, by [`crate::local::LockTable`].
 
 use super::{Coordinator, Promise};
 use crate::coordinator::log::{Item, LocalItem};
@@ -16,11 +16,11 @@ pub struct LocalSettings {
     pub schema: String,
     pub max_transaction_duration: Duration,
     pub max_versions: u32,
-    /// How far the clock may lie behind the times that were given.
+    /// How far the clock may lag behind the timestamps already assigned.
     pub max_clock_offset: Duration,
-    /// Bytes of all writes that are not committed yet.
+    /// The memory limit for all uncommitted writes, in bytes.
     pub memory: usize,
-    /// See [`limits::LOCAL_RECENT_BYTES`]; the simulator has less, as of the next.
+    /// See [`limits::LOCAL_RECENT_BYTES`]. The simulator uses smaller values for this and for `record_bytes`.
     pub recent_bytes: usize,
     /// See [`limits::LOCAL_RECORD_BYTES`].
     pub record_bytes: usize,
@@ -40,56 +40,55 @@ impl Default for LocalSettings {
     }
 }
 
-/// Why a table is not created.
+/// Why a local table cannot be created.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum NotCreated {
+pub enum CreateTableError {
     Exists,
-    /// A source brings this table of the same schema.
+    /// This replicated table is in the same schema.
     SchemaIsReplicated(String),
     TooMany,
 }
 
-fn have_one_schema(one: &str, other: &str) -> bool {
+fn have_same_schema(one: &str, other: &str) -> bool {
     let schema = |name| split_table_name(name).map(|(schema, _)| schema);
     schema(one) == schema(other)
 }
 
 impl Coordinator {
-    /// # Errors
-    /// See [`NotCreated`].
+    /// Creates a local table.
     pub fn handle_local_created(
         &mut self,
         now: HybridTime,
         name: String,
         columns: Vec<LocalColumn>,
-    ) -> Result<Promise<LocalTable>, NotCreated> {
+    ) -> Result<Promise<LocalTable>, CreateTableError> {
         let state = self.state();
         let mut replicated = state.tables.all().filter_map(|table| state.tables.get(table));
-        if let Some(table) = replicated.find(|table| have_one_schema(&table.name, &name)) {
-            return Err(NotCreated::SchemaIsReplicated(table.name.clone()));
+        if let Some(table) = replicated.find(|table| have_same_schema(&table.name, &name)) {
+            return Err(CreateTableError::SchemaIsReplicated(table.name.clone()));
         }
         if state.local.tables.values().any(|table| table.name == name) {
-            return Err(NotCreated::Exists);
+            return Err(CreateTableError::Exists);
         }
-        let number = TableId::FIRST_LOCAL.0.checked_add(state.local.created);
-        let number = number.filter(|_| state.local.tables.len() < limits::LOCAL_TABLES_MAX);
-        let table = LocalTable { id: TableId(number.ok_or(NotCreated::TooMany)?), name, columns };
+        let id = TableId::FIRST_LOCAL.0.checked_add(state.local.created);
+        let id = id.filter(|_| state.local.tables.len() < limits::LOCAL_TABLES_MAX);
+        let table = LocalTable { id: TableId(id.ok_or(CreateTableError::TooMany)?), name, columns };
         self.log.add(now, Item::Local(LocalItem::Created(table.clone())));
         Ok(self.log.promise(table))
     }
 
-    /// Why a source may not bring a table of this name.
+    /// Returns an error message if a source table of this name would be in the schema of the local tables.
     #[must_use]
-    pub fn is_in_local_schema(&self, name: &str) -> Option<String> {
-        let own = self.state().local.tables.values().find(|own| have_one_schema(&own.name, name))?;
+    pub fn local_schema_conflict(&self, name: &str) -> Option<String> {
+        let local_table = self.state().local.tables.values().find(|own| have_same_schema(&own.name, name))?;
         Some(format!(
             "the source brings {name}, and its schema is that of the tables of one's own, such as {}: leave the table out at the \
              source, or drop those and set local.schema to another name",
-            own.name
+            local_table.name
         ))
     }
 
-    /// Answers where and when the table is gone; `None` if it was before. `earliest` is the leader's time for it.
+    /// Drops a local table, and returns the position and time of the drop, or `None` if it was already dropped. `earliest` is the time that the leader proposes.
     pub fn handle_local_dropped(&mut self, now: HybridTime, earliest: HybridTime, table: TableId) -> Option<ReadPoint> {
         self.state().local.tables.get(&table)?;
         let tablets = self.map().tablets.iter().map(|tablet| tablet.id).collect();
@@ -97,7 +96,7 @@ impl Coordinator {
         Some(self.decide_local(now, LocalItem::Dropped { table, time, tablets }))
     }
 
-    /// Commits a transaction whose provisional records are durable. Answers where and when.
+    /// Commits a transaction whose provisional records are durable. Returns the position and time of the commit.
     pub fn handle_local_commit(
         &mut self,
         now: HybridTime,
@@ -105,9 +104,9 @@ impl Coordinator {
         transaction: LocalTransactionId,
         records: Vec<(ReplicaTabletId, u32)>,
     ) -> ReadPoint {
-        // A tablet applies a large one record by record, once it has heard all that stands before.
+        // A tablet applies a large transaction record by record, once it has received all earlier entries.
         if records.iter().any(|(_, records)| *records > 1) {
-            self.log.seal();
+            self.log.close_entry();
         }
         let time = self.local_time(earliest);
         self.decide_local(now, LocalItem::Committed { transaction, time, records })
@@ -118,7 +117,7 @@ impl Coordinator {
         self.state().position
     }
 
-    /// Above every time in the log, safe time among them: what was read at a time never changes.
+    /// Returns a time after every time in the log, including safe time, so that the result of a read at a given time never changes.
     fn local_time(&self, earliest: HybridTime) -> HybridTime {
         self.log.next_time(earliest).max(self.state().local.last().time.next())
     }
@@ -129,7 +128,7 @@ impl Coordinator {
         self.state().local.last()
     }
 
-    /// Every replica tablet has durably applied the log up to here.
+    /// Returns the position up to which every replica tablet has durably applied the log.
     #[must_use]
     pub fn applied_everywhere(&self) -> LogPosition {
         let first = self.state().work.all().front();

@@ -1,150 +1,147 @@
-//! When a part of a marked transaction can no longer come in time (rule "markers").
+//! Determines when a part of a marked transaction can no longer arrive in time (rule "markers").
 //!
-//! The leader's clock alone would give up parts that only lie in a backlog, or in the WAL of a server that is away. So the clock
-//! only says when to take a round: `parts_within` after the first part was heard. Once every stream has passed that round, a part
-//! that has not come was not committed in time. While a server does not answer, and in a new leader, the time starts again.
+//! The leader's clock alone would abandon parts that are merely in a backlog, or in the WAL of an unreachable server. So the clock only determines when to take a round: `parts_within` after the first part arrived. Once every stream has passed that round, a part that has not arrived was not committed in time. The timer restarts while a server does not respond, and in a new leader.
 //!
-//! A server's first copy may hold a part whose marker no stream carries. So it is shown once everything is decided up to such a
-//! round, taken `parts_within` after its slot stood.
+//! A server's first copy may contain a part whose marker no stream carries. So the copy becomes visible only once everything is decided up to such a round, taken `parts_within` after the server's slot was created.
 
 use super::Coordinator;
 use crate::coordinator::log::{CommitOrder, Fact, Item, Report};
-use crate::coordinator::state::{Joining, MarkerFault, State, StreamRecord};
+use crate::coordinator::state::{Joining, MarkerError, State, StreamRecord};
 use crate::limits::PARTS_WITHIN;
 use crate::record::{HybridTime, OpId, SourceTabletId};
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// The most that one tick counts for: a clock that jumps gives nothing up.
+/// The maximum time that one tick counts for, so that a clock jump does not abandon any part.
 const TICK_MAX: Duration = Duration::from_secs(1);
 
 type RoundPositions = Vec<(SourceTabletId, OpId)>;
 
-/// What the log had heard of at one moment. Both numbers only rise.
+/// How many marked transactions and slots the log had recorded at one point in time. Neither count ever decreases.
 #[derive(Clone, Copy, Debug, Default, Hash, PartialEq)]
-struct HeardOf {
+struct ObservedCounts {
     marked: u64,
-    /// Slots of servers that rounds ask, or once asked.
+    /// Slots of servers that rounds include, or once included.
     slots: usize,
 }
 
-impl HeardOf {
+impl ObservedCounts {
     fn now(state: &State) -> Self {
         let counts = |record: &&StreamRecord| record.slot.is_some() && record.joining != Some(Joining::Copying);
-        Self { marked: state.markers.heard(), slots: state.streams.iter().filter(counts).count() }
+        Self { marked: state.markers.total(), slots: state.streams.iter().filter(counts).count() }
     }
 }
 
-/// Takes one moment after another through the steps above.
+/// Moves successive observations through the steps described in the module documentation.
 #[derive(Clone, Debug, Default, Hash, PartialEq)]
 pub(super) struct PartsTimer {
-    ticked: Option<HybridTime>,
+    last_tick: Option<HybridTime>,
     elapsed: Duration,
-    /// Moments that are younger than `parts_within`.
-    recent: VecDeque<(Duration, HeardOf)>,
-    /// The newest that is older.
-    due: HeardOf,
-    /// What was due when the round on its way was asked for.
-    asked: Option<HeardOf>,
-    /// The same, with its answer, which some stream has not passed.
-    answered: Option<(HeardOf, RoundPositions)>,
-    /// The first round that was passed for so many slots.
-    behind_slots: (usize, RoundPositions),
-    /// A server did not answer the last round.
+    /// Observations that are younger than `parts_within`.
+    recent: VecDeque<(Duration, ObservedCounts)>,
+    /// The newest observation that is older than `parts_within`.
+    due: ObservedCounts,
+    /// The value of `due` when the round in flight was requested.
+    requested: Option<ObservedCounts>,
+    /// The same for a completed round that some stream has not passed yet, with the round's positions.
+    completed: Option<(ObservedCounts, RoundPositions)>,
+    /// A slot count, and the first round that was passed for that many slots.
+    round_after_slots: (usize, RoundPositions),
+    /// Whether a server failed to respond to the last round.
     is_stopped: bool,
 }
 
 impl PartsTimer {
-    fn tick(&mut self, now: HybridTime, heard: HeardOf, within: Duration) {
-        let micros = self.ticked.replace(now).map_or(0, |then| now.micros().saturating_sub(then.micros()));
+    fn tick(&mut self, now: HybridTime, observed: ObservedCounts, within: Duration) {
+        let micros = self.last_tick.replace(now).map_or(0, |then| now.micros().saturating_sub(then.micros()));
         self.elapsed += Duration::from_micros(micros).min(TICK_MAX);
-        if !self.is_stopped && heard != self.recent.back().map_or(self.due, |(_, newest)| *newest) {
-            self.recent.push_back((self.elapsed, heard));
+        if !self.is_stopped && observed != self.recent.back().map_or(self.due, |(_, newest)| *newest) {
+            self.recent.push_back((self.elapsed, observed));
         }
-        while let Some((_, heard)) = self.recent.pop_front_if(|(at, _)| self.elapsed - *at >= within) {
-            self.due = heard;
+        while let Some((_, expired)) = self.recent.pop_front_if(|(at, _)| self.elapsed - *at >= within) {
+            self.due = expired;
         }
     }
 
-    pub(super) fn wants_round(&self, state: &State) -> bool {
+    pub(super) fn needs_round(&self, state: &State) -> bool {
         let lacks_parts = || state.markers.oldest_open().is_some_and(|oldest| oldest <= self.due.marked);
-        self.is_stopped || self.answered.is_none() && (self.due.slots > self.behind_slots.0 || lacks_parts())
+        self.is_stopped || self.completed.is_none() && (self.due.slots > self.round_after_slots.0 || lacks_parts())
     }
 
-    pub(super) fn round_asked(&mut self, state: &State) {
-        self.asked = self.wants_round(state).then_some(self.due);
+    pub(super) fn round_requested(&mut self, state: &State) {
+        self.requested = self.needs_round(state).then_some(self.due);
     }
 
-    pub(super) fn round_answered(&mut self, positions: &[(SourceTabletId, OpId)]) {
+    pub(super) fn round_completed(&mut self, positions: &[(SourceTabletId, OpId)]) {
         self.is_stopped = false;
-        if let Some(asked) = self.asked.take() {
-            self.answered.get_or_insert_with(|| (asked, positions.to_vec()));
+        if let Some(requested) = self.requested.take() {
+            self.completed.get_or_insert_with(|| (requested, positions.to_vec()));
         }
     }
 
     pub(super) fn round_failed(&mut self) {
-        self.is_stopped = self.ticked.is_some();
-        (self.due, self.asked) = Default::default();
+        self.is_stopped = self.last_tick.is_some();
+        (self.due, self.requested) = Default::default();
         self.recent.clear();
     }
 
-    /// Up to which number marked transactions are over their time, when that is news.
-    fn passed(&mut self, state: &State) -> Option<u64> {
+    /// Once every stream has passed the completed round, returns the number up to which marked transactions have timed out.
+    fn take_timed_out(&mut self, state: &State) -> Option<u64> {
         let is_passed = |(stream, at): &(SourceTabletId, OpId)| state.head(*stream).is_none_or(|head| head >= *at);
-        let (heard, positions) = self.answered.take_if(|(_, positions)| positions.iter().all(is_passed))?;
-        if heard.slots > self.behind_slots.0 {
-            self.behind_slots = (heard.slots, positions);
+        let (observed, positions) = self.completed.take_if(|(_, positions)| positions.iter().all(is_passed))?;
+        if observed.slots > self.round_after_slots.0 {
+            self.round_after_slots = (observed.slots, positions);
         }
-        Some(heard.marked)
+        Some(observed.marked)
     }
 }
 
 impl Coordinator {
-    /// Whether the configuration announces markers, or one has come.
+    /// Whether markers are configured, or one has arrived.
     fn expects_markers(&self) -> bool {
-        self.settings.parts_within.is_some() || self.state().markers.heard() > 0
+        self.settings.parts_within.is_some() || self.state().markers.total() > 0
     }
 
-    /// Time has passed: gives up the parts that are over theirs.
-    pub(super) fn give_up_parts(&mut self, now: HybridTime) {
+    /// Advances the timer, and abandons the parts that have timed out.
+    pub(super) fn abandon_overdue_parts(&mut self, now: HybridTime) {
         if !self.expects_markers() {
             return;
         }
-        let (state, timer) = (self.log.state(), &mut self.questions.parts);
-        timer.tick(now, HeardOf::now(state), self.settings.parts_within.unwrap_or(PARTS_WITHIN));
+        let (state, timer) = (self.log.state(), &mut self.queries.parts);
+        timer.tick(now, ObservedCounts::now(state), self.settings.parts_within.unwrap_or(PARTS_WITHIN));
         if let Some(upto) =
-            timer.passed(state).filter(|upto| state.markers.oldest_open().is_some_and(|oldest| oldest <= *upto))
+            timer.take_timed_out(state).filter(|upto| state.markers.oldest_open().is_some_and(|oldest| oldest <= *upto))
         {
             self.log.add(now, Item::PartsGivenUp { upto });
         }
     }
 
-    /// Whether a server's first copy may hold a part of a marked transaction whose other parts are not decided.
+    /// Whether a server's first copy may contain a part of a marked transaction whose other parts are not decided.
     pub(super) fn first_copies_wait_for_parts(&mut self) -> bool {
         if !self.expects_markers() {
             return false;
         }
-        let (state, (slots, positions)) = (self.log.state(), &self.questions.parts.behind_slots);
+        let (state, (slots, positions)) = (self.log.state(), &self.queries.parts.round_after_slots);
         let mut live = positions.iter().filter(|(stream, _)| state.head(*stream).is_some());
-        *slots < HeardOf::now(state).slots
+        *slots < ObservedCounts::now(state).slots
             || !live.all(|(stream, at)| self.blockers.is_decided_upto(state, *stream, *at))
     }
 
-    /// Takes the markers out of a report unless they count. In stream order, parts that go both ways would never be whole.
+    /// Removes the markers from a report unless the commit order is atomic. In stream order, transactions whose parts commit in opposite orders could never be complete.
     pub(super) fn drop_ignored_markers(&mut self, report: &mut Report) {
         if self.state().commit_order == CommitOrder::Atomic {
             return;
         }
         for _ in report.facts.extract_if(.., |fact| matches!(fact, Fact::Marked { .. })) {
             let server = self.state().stream_name(report.stream);
-            let what =
+            let message =
                 format!("{server} sends markers, which have no effect; start over with replica.release = \"atomic\"");
-            self.log.agenda().marker_faults.push_back((MarkerFault::Ignored, what));
+            self.log.agenda().marker_errors.push_back((MarkerError::Ignored, message));
         }
     }
 
-    /// The next thing that people are to be told about markers.
-    pub fn poll_marker_fault(&mut self) -> Option<(MarkerFault, String)> {
-        self.log.agenda().marker_faults.pop_front()
+    /// Returns the next marker error to report to operators.
+    pub fn poll_marker_error(&mut self) -> Option<(MarkerError, String)> {
+        self.log.agenda().marker_errors.pop_front()
     }
 }

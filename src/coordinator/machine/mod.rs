@@ -1,27 +1,27 @@
-//! The machine: inputs in, entries and outputs out. `coordinator/mod.rs` has the protocol.
+//! The state machine: it consumes inputs, and produces log entries and outputs. `coordinator/mod.rs` describes the protocol.
 //!
-//! | what | files |
+//! | subject | files |
 //! |---|---|
-//! | taking the log; what time sets off | `opening`, `ticking` |
-//! | what pullers report, and who pulls | `pulling` |
-//! | decisions, safe time, and what readers may see | `deciding`, `reading`, `source_positions` |
-//! | marked transactions: who is decided together, and when a part is given up | `groups`, `marked_parts` |
-//! | decisions on their way to the replica tablets | `applying`, `releases` |
+//! | opening the log; periodic work | `opening`, `ticking` |
+//! | pullers and their reports | `pulling` |
+//! | decisions, safe time, and what is visible to readers | `deciding`, `reading`, `source_positions` |
+//! | marked transactions: which are decided together, and when a part is abandoned | `groups`, `marked_parts` |
+//! | delivering decisions to the replica tablets | `delivery`, `joint_commits` |
 //! | tables and their copies | `tables`, `copying`, `copy_requests`, `replacing`, `recopying` |
-//! | tables that a cluster spreads over its nodes | `distributed` |
-//! | streams that join and leave; changes that a source cannot send | `joining`, `left_out` |
-//! | CDC services: new tablets, copies at one time, transactions that are given up | `notices`, `generations`, `giving_up` |
-//! | tables of one's own | `local` |
-//! | questions to the source's servers | `questions` |
+//! | tables that a cluster distributes over its nodes | `distributed` |
+//! | streams that join and leave; changes that a source cannot send | `joining`, `omitted_changes` |
+//! | CDC services: new tablets, copies as of one time, skipped transactions | `notices`, `generations`, `skipping` |
+//! | local tables | `local` |
+//! | queries to the source servers | `source_queries` |
 //! | problems that outlive a restart | `incidents` |
-//! | who must pause | `backpressure` |
-//! | one moment to restore the source servers to | `backup_cut` |
-//! | why something waits; which transactions a name means | `explain`, `naming` |
+//! | which streams must pause | `backpressure` |
+//! | a consistent point to restore the source servers to | `backup_cut` |
+//! | why something waits; looking up transactions by name | `explain`, `naming` |
 //! | what must hold after every input | `invariants` |
 //! | the log's next entries | `pending_log` |
-//! | what the runtime is to do, and answers that wait for the log | `output` |
+//! | actions for the runtime, and responses that wait for the log | `output` |
 
-mod applying;
+mod delivery;
 mod backpressure;
 mod backup_cut;
 mod copy_requests;
@@ -30,12 +30,12 @@ mod deciding;
 mod distributed;
 mod explain;
 mod generations;
-mod giving_up;
+mod skipping;
 mod groups;
 mod incidents;
 pub mod invariants;
 mod joining;
-mod left_out;
+mod omitted_changes;
 mod local;
 mod marked_parts;
 mod naming;
@@ -44,10 +44,10 @@ mod opening;
 mod output;
 mod pending_log;
 mod pulling;
-mod questions;
+mod source_queries;
 mod reading;
 mod recopying;
-mod releases;
+mod joint_commits;
 mod replacing;
 mod source_positions;
 mod tables;
@@ -55,9 +55,9 @@ mod ticking;
 
 pub use backup_cut::{CutBounds, StreamCut};
 pub use explain::{Cause, CountsView, InvolvedView, StreamView, TransactionView, Wait};
-pub use giving_up::{GivenUp, ways_on};
-pub use local::{LocalSettings, NotCreated};
-pub use notices::{NewTablets, Noted, Notice, StreamPhase, Subscription, Terms};
+pub use skipping::{SkipResult, dispute_remedies};
+pub use local::{LocalSettings, CreateTableError};
+pub use notices::{NewTablets, NoticeResult, Notice, StreamPhase, Subscription, StreamTerms};
 pub use output::{OpenBranchView, Output, Promise, StreamOpening};
 pub use source_positions::SourcePositions;
 
@@ -66,42 +66,41 @@ use crate::coordinator::state::{Refused, State};
 use crate::limits::{APPLY_WINDOW, TRANSACTIONS_HELD};
 use crate::record::codec::CodecError;
 use crate::record::{Epoch, LogPosition, SourceTabletId, TableId, TableSchema};
-use applying::Delivery;
+use delivery::Delivery;
 use backpressure::{Backpressure, Laggards};
 use copy_requests::CopyRequests;
 use deciding::Blockers;
 use groups::Groups;
 use pending_log::PendingLog;
 use pulling::Pullers;
-use questions::Questions;
+use source_queries::SourceQueries;
 use reading::ReadPoints;
-use replacing::Replacing;
+use replacing::ReplacementRules;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// How the coordinator is set up.
+/// The coordinator's settings.
 #[derive(Clone, Debug, Hash, PartialEq)]
 pub struct Settings {
     /// How transactions are decided.
     pub commit_order: CommitOrder,
-    /// How far the source servers' clocks may differ, in microseconds (told-apart reuse of gids needs it).
+    /// The maximum difference between the source servers' clocks, in microseconds. Needed to distinguish uses of the same gid.
     pub clock_skew_micros: u64,
-    /// How long a part of a marked transaction may take, if the configuration says it.
+    /// How long to wait for the parts of a marked transaction, if configured.
     pub parts_within: Option<Duration>,
-    /// `false` only in `untorn demo --without-gate`: then the first Applying record opens the gate.
+    /// `false` only in `untorn demo --without-gate`, where the first Applying record opens the gate.
     pub gate: bool,
-    /// Decisions on their way to one replica tablet at once. Others wait in the fold.
+    /// The maximum number of decisions in flight to one replica tablet. Further decisions wait in the state.
     pub apply_window: usize,
-    /// Transactions held beyond which streams that run ahead are to pause.
-    pub transactions_held: usize,
-    /// Whether people read the replica by themselves, and everything that is there: a PostgreSQL server. Then a stream's part
-    /// of a table is hidden from nobody, and told from other streams' parts by nobody.
+    /// The number of transactions in memory above which streams that run ahead must pause.
+    pub max_transactions: usize,
+    /// Whether clients read the replica directly and see every row in it, as with a PostgreSQL server. In that case a stream's part of a table can be neither hidden nor distinguished from other streams' parts.
     pub read_directly: bool,
-    /// No source is configured, here or elsewhere: a log that has had one decides as before.
+    /// Whether no source is configured, here or in another process. A log that once had a source keeps its commit order.
     pub is_without_source: bool,
-    /// Where the log is kept, for people; empty where nowhere.
+    /// The log's location, for messages; empty if it has none.
     pub data_dir: String,
-    /// The path of its configuration, for the commands that it prints.
+    /// The path of the configuration file, for the commands suggested in messages.
     pub config_file: Option<String>,
     pub local: LocalSettings,
 }
@@ -114,7 +113,7 @@ impl Default for Settings {
             parts_within: None,
             gate: true,
             apply_window: APPLY_WINDOW,
-            transactions_held: TRANSACTIONS_HELD,
+            max_transactions: TRANSACTIONS_HELD,
             read_directly: false,
             is_without_source: false,
             data_dir: String::new(),
@@ -124,26 +123,23 @@ impl Default for Settings {
     }
 }
 
-/// The transaction leader's machine. Inputs are `handle_*`, outputs `poll_*`, and time is an argument. The runtime
+/// The transaction leader's state machine. Inputs are `handle_*`, outputs are `poll_*`, and time is an argument. The runtime
 ///
-/// 1. restores it: [`Coordinator::restore`], [`Coordinator::handle_replayed`] for each entry after the snapshot, then
-///    [`Coordinator::handle_opened`];
-/// 2. feeds inputs; those which return a [`Promise`] are answered once [`Coordinator::durable`] has reached it;
-/// 3. appends what [`Coordinator::poll_entry`] yields, one entry at a time and in order, and reports each by
-///    [`Coordinator::handle_durable`]; an append that did not happen (conflict, fenced) ends this machine's life;
+/// 1. restores it: [`Coordinator::restore`], [`Coordinator::handle_replayed`] for each entry after the snapshot, then [`Coordinator::handle_opened`];
+/// 2. feeds it inputs; those that return a [`Promise`] get their response once [`Coordinator::durable`] has reached the promised position;
+/// 3. appends what [`Coordinator::poll_entry`] yields, one entry at a time and in order, and reports each with [`Coordinator::handle_durable`]; after a failed append (conflict, fenced) the machine must be discarded;
 /// 4. drains [`Coordinator::poll_output`] after every input.
 ///
-/// Its state runs ahead of the log by the entries that are on their way: an input is judged by everything that was said
-/// before it. What leaves the machine is held back until the entry that it rests on is durable.
+/// The state runs ahead of the log by the entries in flight, so an input is evaluated against all earlier inputs. Outputs and responses are delayed until the entry that they depend on is durable.
 #[derive(Clone, Debug, Hash, PartialEq)]
 pub struct Coordinator {
     settings: Settings,
     log: PendingLog,
-    /// What is to be yielded next, one by one.
+    /// Outputs waiting to be polled.
     outputs: VecDeque<Output>,
     delivery: Delivery,
     read_points: ReadPoints,
-    questions: Questions,
+    queries: SourceQueries,
     pullers: Pullers,
     blockers: Blockers,
     groups: Groups,
@@ -151,79 +147,74 @@ pub struct Coordinator {
 }
 
 impl Coordinator {
-    /// From a snapshot's bytes, or empty.
+    /// Restores the machine from a snapshot, or creates an empty one.
     ///
     /// # Errors
-    /// The snapshot is damaged or newer than this build.
+    /// The snapshot is corrupt or newer than this build.
     pub fn restore(settings: Settings, snapshot: Option<(LogPosition, &[u8])>) -> Result<Self, CodecError> {
         let state =
             snapshot.map_or_else(|| Ok(State::default()), |(position, bytes)| State::restore(position, bytes))?;
         Ok(Self {
             delivery: Delivery::new(settings.apply_window),
-            backpressure: Backpressure::new(settings.transactions_held),
+            backpressure: Backpressure::new(settings.max_transactions),
             settings,
             log: PendingLog::new(state),
             outputs: VecDeque::new(),
             read_points: ReadPoints::default(),
-            questions: Questions::default(),
+            queries: SourceQueries::default(),
             pullers: Pullers::default(),
             blockers: Blockers::default(),
             groups: Groups::default(),
         })
     }
 
-    /// Folds one entry of the log, in order.
+    /// Replays the next entry of the log.
     ///
     /// # Errors
-    /// The entry does not follow.
+    /// The entry does not have the next position.
     pub fn handle_replayed(&mut self, entry: &Entry) -> Result<(), CodecError> {
         self.log.replay(entry)
     }
 
-    /// The entry at this position is durable.
+    /// Records that the entry at this position is durable.
     pub fn handle_durable(&mut self, position: LogPosition) {
         self.log.handle_durable(position);
         self.read_points.handle_durable(position);
     }
 
-    /// The next entry to append, if there is one. Everything before it was yielded earlier.
+    /// Returns the next entry to append, if any. Entries are yielded in order.
     pub fn poll_entry(&mut self) -> Option<Entry> {
         self.log.poll_entry()
     }
 
-    /// The next thing to do, if there is one: what was asked for before, then decisions, then questions.
+    /// Returns the next action, if any: queued outputs first, then decisions, then queries.
     pub fn poll_output(&mut self) -> Option<Output> {
         if self.outputs.is_empty() {
-            self.delivery.next_decided(&self.log, &mut self.outputs);
+            self.delivery.deliver_next(&self.log, &mut self.outputs);
         }
-        self.outputs.pop_front().or_else(|| self.questions.next_question(&mut self.log))
+        self.outputs.pop_front().or_else(|| self.queries.next_query(&mut self.log))
     }
 
-    /// What a stream is to pause for, because it runs too far ahead: a replica tablet that takes no decisions, or a stream
-    /// that is behind.
+    /// If the stream must pause because it is too far ahead, returns what it is waiting for: a replica tablet that accepts no decisions, or a lagging stream.
     #[must_use]
     pub fn must_pause(&self, stream: SourceTabletId) -> Option<&str> {
-        let laggards = Laggards { state: self.state(), delivery: &self.delivery, questions: &self.questions };
+        let laggards = Laggards { state: self.state(), delivery: &self.delivery, queries: &self.queries };
         self.backpressure.must_pause(laggards, stream)
     }
 
-    /// Everything up to here is durable.
+    /// Returns the position up to which the log is durable.
     #[must_use]
     pub fn durable(&self) -> LogPosition {
         self.log.durable()
     }
 
-    /// The fold's state as of the last entry that was yielded or closed by this call, and that position: a snapshot once it
-    /// is durable.
-    ///
-    /// # Errors
-    /// See [`crate::record::codec::encode`].
+    /// Closes the open entry, and returns the last entry's position and the encoded state at that position. The result is a valid snapshot once that position is durable.
     pub fn snapshot(&mut self) -> Result<(LogPosition, Vec<u8>), CodecError> {
-        self.log.seal();
+        self.log.close_entry();
         Ok((self.state().position, self.state().snapshot()?))
     }
 
-    /// The fold's state, which runs ahead of the log by what is on its way.
+    /// Returns the state, which runs ahead of the log by the entries in flight.
     #[must_use]
     pub fn state(&self) -> &State {
         self.log.state()
@@ -234,22 +225,21 @@ impl Coordinator {
         &self.state().map
     }
 
-    /// The tables whose shapes changed since this was last called, at first all, each with every version of its shape; the last is
-    /// how it is now.
-    pub fn take_reshaped(&mut self) -> Vec<(TableId, Vec<TableSchema>)> {
-        let reshaped = self.log.agenda().take_reshaped();
+    /// Returns the tables whose schemas changed since the last call (all tables on the first call), each with every version of its schema. The current version is last.
+    pub fn take_changed_schemas(&mut self) -> Vec<(TableId, Vec<TableSchema>)> {
+        let changed = self.log.agenda().take_changed_tables();
         let state = self.state();
-        let reshaped = reshaped.unwrap_or_else(|| state.tables.all().collect());
-        reshaped.into_iter().map(|table| (table, state.tables.schemas(table))).collect()
+        let changed = changed.unwrap_or_else(|| state.tables.all().collect());
+        changed.into_iter().map(|table| (table, state.tables.schemas(table))).collect()
     }
 
     fn check_puller(&self, stream: SourceTabletId, puller: Epoch) -> Result<(), Refused> {
-        let record = self.state().taking_part(stream)?;
+        let record = self.state().active_stream(stream)?;
         if record.puller == puller { Ok(()) } else { Err(Refused::Fenced { held: record.puller }) }
     }
 
-    fn replacing(&self) -> Replacing<'_> {
-        Replacing { state: self.state(), read_directly: self.settings.read_directly }
+    fn replacement_rules(&self) -> ReplacementRules<'_> {
+        ReplacementRules { state: self.state(), read_directly: self.settings.read_directly }
     }
 
     fn copy_requests(&mut self) -> CopyRequests<'_> {

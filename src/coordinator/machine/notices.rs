@@ -1,4 +1,4 @@
-//! What a CDC service says beside its records, and what the log has settled for its streams in turn.
+//! Notices from a CDC service other than its records, and the terms that the log sets for its streams in return.
 
 use super::{Coordinator, Promise};
 use crate::coordinator::log::{Adoption, CdcItem, CommitOrder, Item};
@@ -7,27 +7,27 @@ use crate::limits::STREAMS_MAX;
 use crate::record::{Epoch, HybridTime, OpId, SourceTabletId, SourceTransactionId};
 use serde::{Deserialize, Serialize};
 
-/// What a puller tells the transaction leader of its CDC service.
+/// A puller's notification to the transaction leader about its CDC service.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Notice {
-    /// Where the stream begins, `None` if its tablet holds no rows any more; and the store's tablets, where it names them.
+    /// Where the stream starts (`None` if its tablet no longer contains rows), and the store's tablets, if the service lists them.
     Subscribed(Option<Subscription>, NewTablets),
-    /// The service named tablets whose logs are read from their beginning, under this identity.
+    /// The service announced tablets whose logs are read from the beginning, under this identity.
     Children(String, NewTablets),
-    /// The stream goes on under this identity, which may be the first one that names a history.
+    /// The stream continues under this identity. `is_first` is set if it is the stream's first identity that names a history.
     Identity { identity: String, is_first: bool },
-    /// The service has answered this puller, and has all that was taken.
+    /// The service has responded to this puller, and still has everything that was consumed from it.
     Confirmed,
     /// The stream's tablet has these tables at the copy's time.
     Tables(HybridTime, Vec<String>),
-    /// Rows changed without records.
+    /// Rows changed without change records.
     RowsChanged,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Subscription {
     pub start: OpId,
-    /// The stream carries all of every transaction that commits above this time.
+    /// The stream completely carries every transaction that commits after this time.
     pub since: HybridTime,
     pub identity: String,
 }
@@ -40,51 +40,51 @@ pub struct NewTablets {
     pub root: String,
 }
 
-/// The answer to a [`Notice`].
+/// The response to a [`Notice`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Noted {
-    /// The numbers of the children.
+pub struct NoticeResult {
+    /// The stream IDs of the children.
     pub streams: Vec<(String, SourceTabletId)>,
-    /// The tables that are to be copied.
+    /// The tables to copy.
     pub tables: Vec<String>,
 }
 
-/// What the log has settled for a stream of a CDC service.
+/// The terms under which a stream of a CDC service is pulled, derived from the log.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Terms {
+pub struct StreamTerms {
     pub phase: StreamPhase,
-    /// What committed at or below this time came by a copy.
+    /// Transactions that committed at or before this time are contained in a copy.
     pub copied_at: HybridTime,
     /// The stream's newest SafeTime.
     pub safe_time: HybridTime,
-    /// The time at which the stream is to copy its rows now.
+    /// The time as of which the stream must now copy its rows, if any.
     pub to_copy: Option<HybridTime>,
-    /// Other streams wrote its tablet's older rows.
+    /// Whether other streams wrote its tablet's older rows.
     pub is_child: bool,
-    /// The streams that its puller is to pull beside it.
+    /// The streams that must be pulled alongside this one.
     pub adopted: Vec<String>,
     /// Transactions whose Commit record a later one may correct.
     pub disputed: Vec<SourceTransactionId>,
-    pub given_up: Vec<SourceTransactionId>,
-    /// Safe time waits for [`Notice::Confirmed`] from a later puller than this one.
+    pub skipped: Vec<SourceTransactionId>,
+    /// If set, safe time waits for [`Notice::Confirmed`] from a puller with a later epoch than this.
     pub doubted: Option<Epoch>,
 }
 
-impl Terms {
-    /// Whether this puller is to open the stream anew.
+impl StreamTerms {
+    /// Whether this puller must reopen the stream.
     #[must_use]
-    pub fn end_session_of(&self, puller: Epoch) -> bool {
+    pub fn must_reopen(&self, puller: Epoch) -> bool {
         matches!(self.phase, StreamPhase::Finished | StreamPhase::Replaced) || self.doubted >= Some(puller)
     }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum StreamPhase {
-    /// It is not pulled before the copy's time is named, which waits for this.
-    Awaits(String),
+    /// The stream is not pulled until the copy's time is chosen. The text describes what that waits for.
+    Waiting(String),
     #[default]
-    Runs,
-    /// Its Split record is in the log, and is still to be acknowledged.
+    Running,
+    /// Its Split record is in the log, but has not been acknowledged yet.
     Ended,
     /// Nothing is left to do.
     Finished,
@@ -93,6 +93,8 @@ pub enum StreamPhase {
 }
 
 impl Coordinator {
+    /// Handles a puller's notice.
+    ///
     /// # Errors
     /// The puller is fenced, the source has no common clock, or there would be too many streams.
     pub fn handle_notice(
@@ -100,12 +102,12 @@ impl Coordinator {
         now: HybridTime,
         (stream, puller): (SourceTabletId, Epoch),
         notice: Notice,
-    ) -> Result<Promise<Noted>, Refused> {
+    ) -> Result<Promise<NoticeResult>, Refused> {
         self.check_puller(stream, puller)?;
         if self.state().commit_order != CommitOrder::CommonClock {
-            return Err(Refused::Damage("this log reads PostgreSQL servers, and no CDC service".into()));
+            return Err(Refused::Inconsistent("this log reads PostgreSQL servers, and no CDC service".into()));
         }
-        let mut noted = Noted::default();
+        let mut result = NoticeResult::default();
         match notice {
             Notice::Subscribed(subscription, tablets) => {
                 let all = self.adopt(now, tablets, None)?.into_iter().map(|(_, stream)| stream);
@@ -114,7 +116,7 @@ impl Coordinator {
                 match subscription {
                     Some(subscription) => self.subscribe(now, stream, subscription),
                     None if successors.is_empty() => {
-                        return Err(Refused::Damage(
+                        return Err(Refused::Inconsistent(
                             "the CDC service names only tablets that have ended in `all_tablets`; correct it there"
                                 .into(),
                         ));
@@ -122,9 +124,9 @@ impl Coordinator {
                     None => self.log.add(now, Item::Cdc(CdcItem::Retired { stream, successors })),
                 }
             }
-            Notice::Children(identity, tablets) => noted.streams = self.adopt(now, tablets, Some(&identity))?,
+            Notice::Children(identity, tablets) => result.streams = self.adopt(now, tablets, Some(&identity))?,
             Notice::Identity { identity, is_first } => {
-                // A new tablet in the history that the others are in is no sign of a failover.
+                // A new tablet in the same history as the others does not indicate a failover.
                 let is_doubted =
                     |other: &&StreamRecord| other.stream != stream && !(is_first && other.identity == identity);
                 let streams = self.live().filter(is_doubted).map(|other| other.stream).collect();
@@ -137,14 +139,14 @@ impl Coordinator {
                     self.settle(now);
                 }
             }
-            Notice::Tables(time, tables) => noted.tables = self.list_tables(now, stream, time, &tables),
+            Notice::Tables(time, tables) => result.tables = self.list_tables(now, stream, time, &tables),
             Notice::RowsChanged => self.begin_generation(now),
         }
-        self.show_copies(now);
-        Ok(self.log.promise(noted))
+        self.make_copies_visible(now);
+        Ok(self.log.promise(result))
     }
 
-    /// Joins those of the streams that are new. Children are read under an identity from their first record; others subscribe.
+    /// Joins the streams that are new. Children are read from their first record under `identity`; other streams subscribe.
     fn adopt(
         &mut self,
         now: HybridTime,
@@ -155,12 +157,12 @@ impl Coordinator {
         let live = self.state().streams.iter().filter(|record| !record.left).count();
         let new = names.iter().filter(|name| !known.contains_key(*name)).count();
         if live + new > STREAMS_MAX {
-            return Err(Refused::Damage(format!(
+            return Err(Refused::Inconsistent(format!(
                 "the CDC service names {new} new tablets beside {live}, and untorn reads {STREAMS_MAX} at most; let the service \
                  carry several tablets in one stream"
             )));
         }
-        let mut number = |name: &String| {
+        let mut stream_id = |name: &String| {
             *known.entry(name.clone()).or_insert_with(|| {
                 let stream = SourceTabletId(self.state().streams.len() as u32);
                 let adoption = Adoption { root: root.clone(), child: identity.map(|_| stream) };
@@ -174,20 +176,20 @@ impl Coordinator {
                 stream
             })
         };
-        Ok(names.iter().map(|name| (name.clone(), number(name))).collect())
+        Ok(names.iter().map(|name| (name.clone(), stream_id(name))).collect())
     }
 
-    /// What the stream's puller must know.
+    /// Returns the terms that the stream's puller must follow.
     #[must_use]
-    pub fn terms(&self, stream: SourceTabletId) -> Terms {
+    pub fn terms(&self, stream: SourceTabletId) -> StreamTerms {
         let state = self.state();
         let Some(record) = state.stream(stream).filter(|_| state.commit_order == CommitOrder::CommonClock) else {
-            return Terms::default();
+            return StreamTerms::default();
         };
         let adopted = state.adopted.iter().filter(|(_, adoption)| adoption.root == record.name).map(|(name, _)| name);
         let has_work = |name: &&String| state.stream_named(name).is_some_and(|record| !self.is_finished(record));
         let disputes = state.disputes.all().filter(|dispute| dispute.stream == stream);
-        Terms {
+        StreamTerms {
             phase: self.phase(record),
             copied_at: state.generation.copied_at,
             safe_time: record.safe_time,
@@ -195,7 +197,7 @@ impl Coordinator {
             is_child: state.adopted.get(&record.name).is_some_and(|adoption| adoption.child == Some(stream)),
             adopted: adopted.filter(has_work).cloned().collect(),
             disputed: disputes.map(|dispute| dispute.transaction.clone()).collect(),
-            given_up: state.disputes.given_up().iter().cloned().collect(),
+            skipped: state.disputes.skipped().iter().cloned().collect(),
             doubted: state.generation.doubted.get(&stream).copied(),
         }
     }
@@ -206,7 +208,7 @@ impl Coordinator {
 
     fn phase(&self, record: &StreamRecord) -> StreamPhase {
         if !record.left {
-            return self.before_copy().map_or(StreamPhase::Runs, StreamPhase::Awaits);
+            return self.copy_wait_reason().map_or(StreamPhase::Running, StreamPhase::Waiting);
         }
         match self.state().stream_named(&record.name) {
             Some(named) if named.stream != record.stream => StreamPhase::Replaced,

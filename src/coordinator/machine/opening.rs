@@ -1,4 +1,4 @@
-//! Taking a log that was replayed: whether the configuration fits it, and the first items of the new epoch.
+//! Opening a replayed log: checking that the configuration matches it, and adding the first items of the new epoch.
 
 use super::Coordinator;
 use crate::coordinator::log::{CommitOrder, Item, MappedTablet, TabletMap};
@@ -6,11 +6,10 @@ use crate::coordinator::state::ReadPoint;
 use crate::record::{Epoch, HybridTime, LogPosition, ReplicaTabletId};
 
 impl Coordinator {
-    /// The log is replayed and taken under this epoch: from here on the machine decides. Tablets are named with the first
-    /// key of each, where the map is cut by key ranges.
+    /// Starts deciding, after the log has been replayed and acquired under this epoch. `tablets` gives each tablet's name and, if the map is partitioned by key range, its first key.
     ///
     /// # Errors
-    /// The log was made with another commit order, or another set of replica tablets: the text says which and how to mend it.
+    /// The log was created with a different commit order or set of replica tablets. The message says which, and how to fix it.
     pub fn handle_opened(
         &mut self,
         now: HybridTime,
@@ -18,18 +17,18 @@ impl Coordinator {
         owner: &str,
         tablets: &[(String, Option<Vec<u8>>)],
     ) -> Result<(), String> {
-        if let Some(misfit) = self.misfits(tablets).into_iter().next() {
-            return Err(misfit);
+        if let Some(mismatch) = self.config_mismatches(tablets).into_iter().next() {
+            return Err(mismatch);
         }
-        if self.state().position == LogPosition(0) || self.is_decided_otherwise() {
+        if self.state().position == LogPosition(0) || self.is_commit_order_changed() {
             self.log.add(now, Item::Created { release: self.settings.commit_order });
         }
         let clock_skew_micros = self.settings.clock_skew_micros;
         self.log.open(epoch);
         self.log.add(now, Item::Opened { epoch, owner: owner.to_owned(), clock_skew_micros });
         if self.map().tablets.is_empty() && !tablets.is_empty() {
-            let mapped = tablets.iter().enumerate().map(|(number, (name, from_key))| MappedTablet {
-                id: ReplicaTabletId(number as u32),
+            let mapped = tablets.iter().enumerate().map(|(index, (name, from_key))| MappedTablet {
+                id: ReplicaTabletId(index as u32),
                 name: name.clone(),
                 from_key: from_key.clone(),
             });
@@ -43,18 +42,17 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Whether the log decides in another way than the configuration asks for.
-    fn is_decided_otherwise(&self) -> bool {
+    /// Whether the log's commit order differs from the configured one.
+    fn is_commit_order_changed(&self) -> bool {
         self.state().commit_order != self.settings.commit_order && !self.settings.is_without_source
     }
 
-    /// What of the configuration does not fit the log that was replayed, each with how to set it right: another way to decide,
-    /// another set of replica tablets.
+    /// Describes each mismatch between the configuration and the replayed log, and how to fix it: a different commit order, or a different set of replica tablets.
     #[must_use]
-    pub fn misfits(&self, tablets: &[(String, Option<Vec<u8>>)]) -> Vec<String> {
-        let mut misfits = Vec::new();
-        if self.is_decided_otherwise() && !self.state().streams.is_empty() {
-            misfits.push(format!(
+    pub fn config_mismatches(&self, tablets: &[(String, Option<Vec<u8>>)]) -> Vec<String> {
+        let mut mismatches = Vec::new();
+        if self.is_commit_order_changed() && !self.state().streams.is_empty() {
+            mismatches.push(format!(
                 "this log was made for {}, and the configuration has {}: set source.kind and replica.release as they were, or begin with an empty data_dir and log (tables of one's own are lost by that)",
                 as_configured(self.state().commit_order),
                 as_configured(self.settings.commit_order)
@@ -64,7 +62,7 @@ impl Coordinator {
         if !known.is_empty() && known != tablets {
             let names =
                 |all: &[(String, Option<Vec<u8>>)]| all.iter().map(|t| t.0.clone()).collect::<Vec<_>>().join(", ");
-            misfits.push(format!(
+            mismatches.push(format!(
                 "the log's map has {} replica tablets ({}), the configuration has {} ({}): rows would be routed elsewhere; set replica.tablet_count or [[replica.tablets]] as they were",
                 known.len(),
                 names(&known),
@@ -72,7 +70,7 @@ impl Coordinator {
                 names(tablets)
             ));
         }
-        misfits
+        mismatches
     }
 }
 
@@ -90,7 +88,7 @@ mod tests {
     use crate::coordinator::{CommitOrder, Settings};
 
     #[test]
-    fn a_log_that_never_had_a_source_takes_any() {
+    fn a_log_that_never_had_a_source_accepts_any() {
         let now = HybridTime::from_micros(1);
         let with =
             |commit_order, is_without_source| Settings { commit_order, is_without_source, ..Settings::default() };

@@ -1,37 +1,33 @@
-//! What the coordinator asks of the world, and what it answers.
+//! The coordinator's outputs and responses.
 
-use super::Terms;
+use super::StreamTerms;
 use crate::coordinator::state::Decided;
 use crate::record::{Epoch, LogPosition, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId};
 
-/// Something to do. An output is yielded only once everything that it rests on is durable, so it may run at once.
-/// Outputs for one tablet come in log order. After a crash all of them come again that may not have happened.
+/// An action for the runtime. An output is yielded only once everything that it depends on is durable, so it may run immediately. Outputs for one tablet are in log order. After a crash, every output that may not have run is yielded again.
 #[derive(Clone, PartialEq, Debug, Hash)]
 pub enum Output {
-    /// Hand a decision to a replica tablet.
+    /// Deliver a decision to a replica tablet.
     Apply {
         tablet: ReplicaTabletId,
         /// The decision and its position.
         decided: Decided,
     },
-    /// Read these servers' flush positions, then call `handle_round` with this `begun_after`. At most one is on its way.
+    /// Read these servers' flush positions, then call `handle_round` with this `begun_after`. At most one round is in flight.
     TakeRound {
-        /// The last entry that was closed when it was asked for.
+        /// The last closed entry at the time of the request.
         begun_after: LogPosition,
-        /// The streams whose servers are asked.
-        of: Vec<SourceTabletId>,
+        /// The streams whose servers to query.
+        streams: Vec<SourceTabletId>,
     },
-    /// Every slot stands: read each server's flush position, then what is prepared there, then the flush position again,
-    /// and call `handle_fence`.
+    /// Every slot exists: read each server's flush position, then its prepared transactions, then the flush position again, and call `handle_fence`.
     TakeFence {
-        /// The streams whose servers are asked.
-        of: Vec<SourceTabletId>,
+        /// The streams whose servers to query.
+        streams: Vec<SourceTabletId>,
     },
-    /// Transactions of the fence's list that have not ended in the stream: if they are gone from the server, read its
-    /// flush position after that and call `handle_fence_resolved`.
+    /// Check transactions from the fence's list that have not ended in the stream. If they are no longer prepared on the server, read its flush position afterwards and call `handle_fence_resolved`.
     CheckPrepared { stream: SourceTabletId, transactions: Vec<SourceTransactionId> },
-    /// Ask the source whether it knows these transactions as running; report a `NotRunning` fact once the stream has
-    /// passed the position that it answers.
+    /// Ask the source whether these transactions are running, and report a `NotRunning` fact once the stream has passed the position that the source returns.
     CheckRunning {
         /// The stream that would carry their Commit record.
         stream: SourceTabletId,
@@ -41,7 +37,7 @@ pub enum Output {
     Nudge { stream: SourceTabletId },
 }
 
-/// An answer that may be given only once the log is durable up to `after`.
+/// A response that may be sent only once the log is durable up to `after`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Promise<T> {
     /// The log position to wait for.
@@ -59,27 +55,27 @@ pub struct StreamOpening {
     pub last_commit: Option<crate::record::LastCommit>,
     /// See [`crate::coordinator::State::relied_on`].
     pub relied_on: OpId,
-    /// What the log says was stored at each tablet.
+    /// The position stored at each tablet, according to the log.
     pub stored: Vec<(ReplicaTabletId, OpId)>,
     /// Branches that were reported and have not ended.
     pub open_branches: Vec<OpenBranchView>,
-    /// Where the slot starts, once it stands.
+    /// The slot's start position, once it exists.
     pub slot: Option<OpId>,
-    /// What tells the stream's server from another; before the slot stands, that of the generation before, if any.
+    /// The identity of the stream's server. Until the slot exists, the identity from the previous generation, if any.
     pub identity: String,
-    pub terms: Terms,
+    pub terms: StreamTerms,
 }
 
 /// A branch that was reported and has not ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OpenBranchView {
-    /// The transaction's id as the stream named it.
+    /// The transaction's ID as the stream reported it.
     pub transaction: SourceTransactionId,
-    /// What the source will end it by, where that is not the transaction's id.
+    /// The name under which the source will end the branch, if it differs from the transaction's ID.
     pub label: Option<String>,
     pub opened: OpId,
     /// How many of its Write records were reported.
     pub records: u64,
-    /// Whether its Applying record was.
+    /// Whether its Applying record was reported.
     pub applying: bool,
 }

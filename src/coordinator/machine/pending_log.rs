@@ -1,5 +1,4 @@
-//! What goes into the log next. Adding an item is the only way in which the state changes; the runtime appends the entry, and only
-//! then anything counts.
+//! The entries to be appended to the log next. Adding an item is the only way to change the state; the change takes effect externally only once the runtime has appended the entry.
 
 use super::Promise;
 use crate::coordinator::log::{Entry, Fact, Involvement, Item, LocalItem};
@@ -14,16 +13,16 @@ use std::collections::VecDeque;
 pub(super) struct PendingLog {
     state: State,
     durable: LogPosition,
-    /// Entries that take no more items.
-    sealed: VecDeque<Entry>,
-    /// The entry that items go into; empty while there is nothing to say.
+    /// Closed entries, which accept no more items.
+    closed: VecDeque<Entry>,
+    /// The entry that new items are added to; may be empty.
     open: Entry,
     open_bytes: usize,
 }
 
 impl PendingLog {
     pub(super) fn new(state: State) -> Self {
-        Self { durable: state.position, state, sealed: VecDeque::new(), open: Entry::default(), open_bytes: 0 }
+        Self { durable: state.position, state, closed: VecDeque::new(), open: Entry::default(), open_bytes: 0 }
     }
 
     pub(super) fn state(&self) -> &State {
@@ -38,7 +37,7 @@ impl PendingLog {
         self.state.wake_all();
     }
 
-    /// Everything up to here is durable.
+    /// Returns the position up to which the log is durable.
     pub(super) fn durable(&self) -> LogPosition {
         self.durable
     }
@@ -47,41 +46,41 @@ impl PendingLog {
         self.durable = position;
     }
 
-    /// Folds an entry that is in the log.
+    /// Replays an entry from the log.
     pub(super) fn replay(&mut self, entry: &Entry) -> Result<(), CodecError> {
         let next = self.state.position.next();
         if entry.position != next {
             let found = entry.position;
             return Err(CodecError::Damaged(format!("the log's entry {next} says that it is entry {found}")));
         }
-        self.state.fold_entry(entry);
-        // Candidates were decided by later entries or will be looked at again when the replay is over.
+        self.state.apply_entry(entry);
+        // Candidates are either decided by later entries, or evaluated again when the replay is finished.
         self.state.agenda = Agenda::default();
         self.durable = entry.position;
         Ok(())
     }
 
-    /// Entries are written under this epoch from here on.
+    /// Sets the epoch under which subsequent entries are written.
     pub(super) fn open(&mut self, epoch: Epoch) {
         self.state.epoch = epoch;
     }
 
-    /// Folds an item and puts it into the open entry.
+    /// Applies an item to the state and adds it to the open entry.
     pub(super) fn add(&mut self, now: HybridTime, item: Item) {
         self.put(now, item);
-        self.seal_if_full();
+        self.close_entry_if_full();
     }
 
-    /// Folds items that one entry must hold, however large it becomes: nobody reads between them.
+    /// Adds items that must be in one entry, however large it becomes, so that no reader sees the state between them.
     pub(super) fn add_together(&mut self, now: HybridTime, items: impl IntoIterator<Item = Item>) {
-        self.seal();
+        self.close_entry();
         items.into_iter().for_each(|item| self.put(now, item));
-        self.seal_if_full();
+        self.close_entry_if_full();
     }
 
-    fn seal_if_full(&mut self) {
+    fn close_entry_if_full(&mut self) {
         if self.open_bytes >= ENTRY_BYTES {
-            self.seal();
+            self.close_entry();
         }
     }
 
@@ -92,38 +91,38 @@ impl PendingLog {
             self.open_bytes = 0;
             self.state.begin_entry(position, now);
         }
-        self.state.fold(&item);
-        self.open_bytes += about_bytes(&item);
+        self.state.apply(&item);
+        self.open_bytes += estimated_bytes(&item);
         self.open.items.push(item);
     }
 
-    /// What is appended from here on stands in a later entry.
-    pub(super) fn seal(&mut self) {
+    /// Closes the open entry, so that subsequent items go into a later one.
+    pub(super) fn close_entry(&mut self) {
         if !self.open.items.is_empty() {
-            self.sealed.push_back(std::mem::take(&mut self.open));
+            self.closed.push_back(std::mem::take(&mut self.open));
         }
     }
 
     pub(super) fn poll_entry(&mut self) -> Option<Entry> {
-        if self.sealed.is_empty() {
-            self.seal();
+        if self.closed.is_empty() {
+            self.close_entry();
         }
-        self.sealed.pop_front()
+        self.closed.pop_front()
     }
 
-    /// An answer that rests on everything that was appended.
+    /// Returns a response that depends on everything added so far.
     pub(super) fn promise<T>(&self, value: T) -> Promise<T> {
         Promise { after: self.state.position, value }
     }
 
-    /// A time above every one in the log, close to the leader's clock.
+    /// Returns a time after every time in the log, close to the leader's clock.
     pub(super) fn next_time(&self, now: HybridTime) -> HybridTime {
         self.state.last_time.next().max(now)
     }
 }
 
-/// About how many bytes an item takes in an entry: good enough to bound entries.
-fn about_bytes(item: &Item) -> usize {
+/// Estimates an item's encoded size, accurately enough to bound the size of entries.
+fn estimated_bytes(item: &Item) -> usize {
     match item {
         Item::Report(report) => {
             let listed = |fact: &Fact| match fact {

@@ -1,29 +1,29 @@
-//! What pullers say: who takes a stream, and how far it has come.
+//! Inputs from pullers: opening a stream, and reporting its progress.
 
 use super::pending_log::PendingLog;
 use super::{Coordinator, OpenBranchView, Promise, StreamOpening};
 use crate::coordinator::log::{CopyState, Item, Report};
-use crate::coordinator::state::{ForeignSlot, Refused, Start, StreamRecord, TableCopy};
+use crate::coordinator::state::{ForeignSlot, Refused, StartPhase, StreamRecord, TableCopy};
 use crate::problem::Problem;
 use crate::record::{Epoch, HybridTime, OpId, SourceTabletId};
 use std::collections::BTreeMap;
 
-/// What pullers said that the log does not know.
+/// Information from pullers that is not in the log.
 #[derive(Clone, Debug, Default, Hash, PartialEq)]
 pub(super) struct Pullers {
-    /// How far each stream is known to have come by reports that were not worth an entry.
+    /// The position that each stream has reached, including reports that were not worth a log entry.
     heads: BTreeMap<SourceTabletId, OpId>,
     /// Streams whose pullers stopped, and why.
     stopped: BTreeMap<SourceTabletId, Problem>,
 }
 
 impl Pullers {
-    /// Why the stream's puller stopped, if it did.
+    /// Returns why the stream's puller stopped, if it did.
     pub(super) fn why_stopped(&self, stream: SourceTabletId) -> Option<&Problem> {
         self.stopped.get(&stream)
     }
 
-    /// Somebody waits for heads now: those that were heard and not worth an entry are.
+    /// Logs the heads that were not worth an entry so far, because something now waits for them.
     pub(super) fn flush_heads(&self, log: &mut PendingLog, now: HybridTime) {
         for (&stream, &head) in &self.heads {
             let Some(record) = log.state().stream(stream).filter(|record| record.head < head) else { continue };
@@ -35,10 +35,10 @@ impl Pullers {
 }
 
 impl Coordinator {
-    /// A stream of the configuration; joins it if the log does not know it.
+    /// Returns the ID of a configured stream, joining it first if the log does not know it.
     pub fn handle_stream_joined(&mut self, now: HybridTime, name: &str) -> SourceTabletId {
-        // One that was split stays: there may be something to acknowledge.
-        if let Some(known) = self.state().stream_named(name).filter(|known| !known.is_gone()) {
+        // A stream that was split keeps its ID: it may still have something to acknowledge.
+        if let Some(known) = self.state().stream_named(name).filter(|known| !known.is_removed()) {
             return known.stream;
         }
         let stream = SourceTabletId(self.state().streams.len() as u32);
@@ -47,12 +47,11 @@ impl Coordinator {
         stream
     }
 
-    /// A slot was found for a stream before its puller asked for one: whether this log may have made it. It may once a
-    /// puller took a stream of that name, as slots are made after that and before the log hears of them.
+    /// Checks whether this log may have created a slot that was found before the stream's puller requested one. That is possible once a puller has opened a stream of that name, because slots are created after that and before the log records them.
     ///
     /// # Errors
-    /// [`Refused::ForeignSlot`].
-    pub fn owns_slot(&self, name: &str, found: &str) -> Result<(), Refused> {
+    /// [`Refused::ForeignSlot`] if it cannot have.
+    pub fn check_slot_owner(&self, name: &str, found: &str) -> Result<(), Refused> {
         if self.may_have_slot(name) {
             return Ok(());
         }
@@ -64,18 +63,18 @@ impl Coordinator {
         }))
     }
 
-    /// Whether the log may have made a slot for a stream of that name.
+    /// Whether the log may have created a slot for a stream of that name.
     #[must_use]
     pub fn may_have_slot(&self, name: &str) -> bool {
         self.state().streams.iter().any(|record| record.name == name && record.puller > Epoch(0))
     }
 
-    /// A puller takes a stream.
+    /// Opens a stream for a new puller.
     ///
     /// # Errors
-    /// The stream is unknown, or it left.
+    /// The stream is unknown, or has left.
     pub fn handle_open_stream(&mut self, now: HybridTime, name: &str) -> Result<Promise<StreamOpening>, Refused> {
-        let Some(record) = self.state().stream_named(name).filter(|record| !record.is_gone()) else {
+        let Some(record) = self.state().stream_named(name).filter(|record| !record.is_removed()) else {
             return Err(Refused::UnknownStream(name.to_owned()));
         };
         let (stream, puller) = (record.stream, Epoch(record.puller.0 + 1));
@@ -91,16 +90,16 @@ impl Coordinator {
             records: branch.records,
             applying: branch.applying,
         });
-        let forgotten = state.open_names.get(&stream).into_iter().flatten().map(|name| OpenBranchView {
+        let evicted = state.open_names.get(&stream).into_iter().flatten().map(|name| OpenBranchView {
             transaction: name.transaction.clone(),
             label: None,
             opened: name.opened,
             records: 0,
             applying: false,
         });
-        let mut open_branches: Vec<_> = open.chain(forgotten).collect();
+        let mut open_branches: Vec<_> = open.chain(evicted).collect();
         open_branches.sort_by_key(|branch| branch.opened);
-        // One that came again since has its transaction.
+        // If an evicted branch has arrived again since, the entry from its transaction is the one to keep.
         open_branches.dedup_by_key(|branch| branch.opened);
         let record = &state.streams[stream.0 as usize];
         let before = state.streams[..state.generation.first.0 as usize].iter().filter(|before| before.name == name);
@@ -120,10 +119,7 @@ impl Coordinator {
         Ok(self.log.promise(opening))
     }
 
-    /// A puller's report. The promise's value is the checkpoint.
-    ///
-    /// # Errors
-    /// See [`Refused`].
+    /// Handles a puller's report. The promise's value is the checkpoint.
     pub fn handle_report(&mut self, now: HybridTime, mut report: Report) -> Result<Promise<OpId>, Refused> {
         let record = self.log.state().check_report(&report)?;
         let upto = report.upto;
@@ -131,15 +127,15 @@ impl Coordinator {
         *head = report.head.max(*head);
         report.head = *head;
         if report.acknowledged > upto {
-            return Err(Refused::Damage(format!(
+            return Err(Refused::Inconsistent(format!(
                 "stream {} says that it acknowledged {} to its source, and its checkpoint is {upto}",
                 record.name, report.acknowledged
             )));
         }
-        let says_nothing =
+        let is_empty =
             report.facts.is_empty() && upto == report.follows && report.acknowledged <= record.acknowledged;
-        if says_nothing && !self.waits_for_head(report.stream, record.head) {
-            // The checkpoint that it repeats may stand in an entry that is still on its way.
+        if is_empty && !self.waits_for_head(report.stream, record.head) {
+            // The checkpoint that the report repeats may be in an entry that is still in flight.
             return Ok(self.log.promise(upto));
         }
         self.drop_ignored_markers(&mut report);
@@ -148,38 +144,37 @@ impl Coordinator {
         Ok(self.log.promise(upto))
     }
 
-    /// Whether somebody waits for this stream to have come further than it is known to.
+    /// Whether anything waits for this stream to advance beyond `head`.
     fn waits_for_head(&self, stream: SourceTabletId, head: OpId) -> bool {
-        let reached = |positions: &[(SourceTabletId, OpId)]| positions.iter().any(|(s, at)| *s == stream && head < *at);
+        let is_behind = |positions: &[(SourceTabletId, OpId)]| positions.iter().any(|(s, at)| *s == stream && head < *at);
         match &self.state().start {
-            Start::Slots => false,
-            Start::Fenced(fence) => fence.waits_for_head(stream, head),
-            Start::FirstCut { .. } | Start::Over => {
-                // Positions rise from round to round: whoever has passed the last one has passed all.
-                self.state().discovery.rounds.back().is_some_and(|round| reached(&round.positions))
+            StartPhase::Slots => false,
+            StartPhase::Fenced(fence) => fence.waits_for_head(stream, head),
+            StartPhase::FirstCut { .. } | StartPhase::Complete => {
+                // Positions increase from round to round, so a stream that has passed the last round has passed all of them.
+                self.state().discovery.rounds.back().is_some_and(|round| is_behind(&round.positions))
                     || self.copies_wait_for(stream, head)
             }
         }
     }
 
-    /// Whether a copy is to begin or to be shown once this stream has come further, or a stream on its way in.
+    /// Whether a copy, or a joining stream, waits for this stream to advance before it can start or become visible.
     fn copies_wait_for(&self, stream: SourceTabletId, head: OpId) -> bool {
         let mut fences = self.state().streams.iter().filter(|s| !s.left).filter_map(StreamRecord::open_fence);
         let waits = fences.any(|fence| fence.waits_for_head(stream, head));
         let copies = self.state().stream(stream).map_or(&[][..], |record| &record.copies);
-        let asked = |copy: &TableCopy| copy.state == CopyState::Pending && copy.after < OpId::MAX && head < copy.after;
-        waits || copies.iter().any(|copy| asked(copy) || copy.to_show().is_some_and(|(_, snapshot)| head < snapshot))
+        let blocks_start = |copy: &TableCopy| copy.state == CopyState::Pending && copy.after < OpId::MAX && head < copy.after;
+        waits || copies.iter().any(|copy| blocks_start(copy) || copy.as_ready().is_some_and(|(_, snapshot)| head < snapshot))
     }
 
-    /// How far a stream is known to have come, whether that was worth an entry or not: everything that it carries up to
-    /// there was reported.
+    /// Returns the position that a stream is known to have reached, whether or not it was logged. Everything that the stream carries up to that position has been reported.
     #[must_use]
     pub fn head(&self, name: &str) -> Option<OpId> {
         let record = self.state().stream_named(name)?;
-        Some(self.pullers.heads.get(&record.stream).map_or(record.head, |heard| record.head.max(*heard)))
+        Some(self.pullers.heads.get(&record.stream).map_or(record.head, |reported| record.head.max(*reported)))
     }
 
-    /// The puller of this stream stopped (or runs again): what `explain` says of whoever waits for it.
+    /// Records that the stream's puller stopped (or resumed), so that `explain` can report it for waiting transactions.
     pub fn handle_stream_stopped(&mut self, stream: SourceTabletId, cause: Option<Problem>) {
         match cause {
             Some(cause) => self.pullers.stopped.insert(stream, cause),
@@ -194,13 +189,13 @@ mod tests {
     use crate::coordinator::Settings;
 
     #[test]
-    fn a_slot_is_its_own_once_a_puller_took_a_stream_of_that_name() {
+    fn a_slot_is_owned_once_a_puller_opened_a_stream_of_that_name() {
         let now = HybridTime::from_micros(1);
         let settings = Settings { data_dir: "/data".into(), ..Settings::default() };
         let mut machine = Coordinator::restore(settings, None).unwrap();
         machine.handle_opened(now, Epoch(1), "leader", &[]).unwrap();
         machine.handle_configured(now, &["shard-a"]);
-        let refused = machine.owns_slot("shard-a", "slot \"a\"").unwrap_err().to_string();
+        let refused = machine.check_slot_owner("shard-a", "slot \"a\"").unwrap_err().to_string();
         assert_eq!(
             refused,
             "shard-a: slot \"a\" was not made by this untorn: its data in /data is new; the slot probably belongs to the data of \
@@ -208,10 +203,10 @@ mod tests {
              FILE --server shard-a"
         );
         machine.handle_open_stream(now, "shard-a").unwrap();
-        assert_eq!(machine.owns_slot("shard-a", "slot \"a\""), Ok(()));
-        // It left, and comes again: what stands there is its own.
+        assert_eq!(machine.check_slot_owner("shard-a", "slot \"a\""), Ok(()));
+        // The stream leaves and joins again: the existing slot still belongs to this log.
         machine.handle_configured(now, &[]);
         machine.handle_configured(now, &["shard-a"]);
-        assert_eq!(machine.owns_slot("shard-a", "slot \"a\""), Ok(()));
+        assert_eq!(machine.check_slot_owner("shard-a", "slot \"a\""), Ok(()));
     }
 }

@@ -1,16 +1,15 @@
-//! Copies that people ask for (`untorn recopy`).
+//! Copies requested by an operator (`untorn recopy`).
 
 use super::{Coordinator, Promise};
 use crate::coordinator::log::CommitOrder;
 use crate::coordinator::state::StreamRecord;
-use crate::record::{HybridTime, OpId, SourceTabletId, means_table};
+use crate::record::{HybridTime, OpId, SourceTabletId, matches_table};
 
-/// Source tablets and their tables, by name.
-pub(super) type Recopied = Vec<(String, String)>;
+/// Pairs of source tablet name and table name.
+pub(super) type RecopiedTables = Vec<(String, String)>;
 
 impl Coordinator {
-    /// Somebody asks for copies of what is shown now: of a stream, of a table, or of one's part of the other. Answers them.
-    /// A stream that has stopped joins anew, with another slot: it is the way back for one whose slot is lost.
+    /// Requests new copies of a stream, of a table, or of one stream's part of a table, and returns the affected parts. A stopped stream joins again with a new slot, which is how it recovers from a lost slot.
     ///
     /// # Errors
     /// There is no such stream or table.
@@ -19,20 +18,20 @@ impl Coordinator {
         now: HybridTime,
         stream: Option<&str>,
         table: Option<&str>,
-    ) -> Result<Promise<Recopied>, String> {
+    ) -> Result<Promise<RecopiedTables>, String> {
         if self.state().commit_order == CommitOrder::CommonClock {
-            return self.recopy_source(now, stream, table).map(|asked| self.log.promise(asked));
+            return self.recopy_source(now, stream, table).map(|tables| self.log.promise(tables));
         }
         let live = self.state().streams.iter().filter(|s| !s.left && stream.is_none_or(|name| name == s.name));
         let is_stopped = |stream| self.pullers.why_stopped(stream).is_some() || self.rewound(stream).is_some();
         let stopped = |s: &&StreamRecord| stream.is_some() && table.is_none() && is_stopped(s.stream);
-        if let Some(anew) = live.clone().find(stopped).map(|record| record.stream) {
-            return self.rejoin_stopped(now, anew);
+        if let Some(to_rejoin) = live.clone().find(stopped).map(|record| record.stream) {
+            return self.rejoin_stopped(now, to_rejoin);
         }
         let copies = live.flat_map(|s| s.copies.iter().map(move |copy| (s, copy)));
-        let asked = copies.filter(|(_, copy)| table.is_none_or(|name| means_table(name, &copy.table)));
-        let mut asked: Vec<_> = asked.map(|(s, copy)| (s.stream, s.name.clone(), copy.table.clone())).collect();
-        if asked.is_empty() {
+        let requested = copies.filter(|(_, copy)| table.is_none_or(|name| matches_table(name, &copy.table)));
+        let mut requested: Vec<_> = requested.map(|(s, copy)| (s.stream, s.name.clone(), copy.table.clone())).collect();
+        if requested.is_empty() {
             let at = |stream: &str| format!(" of source tablet {stream:?}");
             return Err(match table {
                 Some(table) => {
@@ -47,41 +46,40 @@ impl Coordinator {
                 None => format!("there is no source tablet {:?}, or it has no tables", stream.unwrap_or_default()),
             });
         }
-        let with = |(stream, _, table): &(SourceTabletId, String, String)| {
-            let others = self.replacing().copied_with(*stream, table).into_iter();
+        let other_parts = |(stream, _, table): &(SourceTabletId, String, String)| {
+            let others = self.replacement_rules().copied_with(*stream, table).into_iter();
             others.map(|other| (other, self.state().stream_name(other).to_owned(), table.clone())).collect::<Vec<_>>()
         };
-        let others: Vec<_> = asked.iter().flat_map(with).collect();
-        asked.extend(others);
-        asked.sort_unstable();
-        asked.dedup();
-        for (stream, _, table) in &asked {
-            // One that waits or runs began after this was asked, or will: it is asked for anew all the same, because rows
-            // of it may have been read before whatever gave the reason to ask.
+        let others: Vec<_> = requested.iter().flat_map(other_parts).collect();
+        requested.extend(others);
+        requested.sort_unstable();
+        requested.dedup();
+        for (stream, _, table) in &requested {
+            // A pending or running copy is also requested again, because some of its rows may have been read before the event that prompted this request.
             let after = self.state().table_copy(*stream, table).map_or(OpId::ZERO, |copy| copy.after);
-            self.copy_requests().ask_for_copy(now, *stream, table, after, false);
+            self.copy_requests().request_copy(now, *stream, table, after, false);
         }
         self.settle(now);
-        Ok(self.log.promise(asked.into_iter().map(|(_, stream, table)| (stream, table)).collect()))
+        Ok(self.log.promise(requested.into_iter().map(|(_, stream, table)| (stream, table)).collect()))
     }
 
-    /// A stream that has stopped takes part again, with another slot.
-    fn rejoin_stopped(&mut self, now: HybridTime, anew: SourceTabletId) -> Result<Promise<Recopied>, String> {
-        let name = self.state().stream_name(anew).to_owned();
-        if let Some(cause) = self.refusal_of(anew) {
-            // Its slot stands: it goes on from where it is once that is mended.
+    /// Rejoins a stopped stream, with a new slot.
+    fn rejoin_stopped(&mut self, now: HybridTime, stream: SourceTabletId) -> Result<Promise<RecopiedTables>, String> {
+        let name = self.state().stream_name(stream).to_owned();
+        if let Some(cause) = self.refusal_of(stream) {
+            // Its slot still exists, so it resumes from its checkpoint once the cause is fixed.
             return Err(format!("source tablet {name:?} does not need another slot: {cause}"));
         }
-        let is_seen = self.has_been_seen(&name);
-        if self.settings.read_directly && self.state().safe.is_some() && is_seen {
+        let was_visible = self.was_ever_visible(&name);
+        if self.settings.read_directly && self.state().safe.is_some() && was_visible {
             return Err(format!(
                 "the replica is a PostgreSQL server, whose readers would see parts of transactions while source tablet {name:?} \
                  joins anew; start over as `untorn status` says"
             ));
         }
-        let copies = self.state().stream(anew).map_or(&[][..], |record| &record.copies);
+        let copies = self.state().stream(stream).map_or(&[][..], |record| &record.copies);
         let tables = copies.iter().map(|copy| (name.clone(), copy.table.clone())).collect();
-        self.rejoin(now, anew);
+        self.rejoin(now, stream);
         Ok(self.log.promise(tables))
     }
 }

@@ -1,29 +1,28 @@
-//! Tables as streams and publications speak of them: what makes a copy necessary, and what hides rows until it is there.
+//! Table definitions from streams and publications: which changes require a copy, and which hide the rows until it is finished.
 
 use super::{Coordinator, Promise, distributed};
-use crate::coordinator::log::{CdcItem, CommitOrder, CopyState, Item, PublishedColumn, PublishedTable, Scope, Spoken};
+use crate::coordinator::log::{CdcItem, CommitOrder, CopyState, Item, PublishedColumn, PublishedTable, Scope, RelationInfo};
 use crate::coordinator::state::{Refused, TableCopy};
 use crate::planted::{Bug, planted};
 use crate::record::{Column, Epoch, HybridTime, OpId, SourceTabletId, TableId, TableSchema};
 use std::collections::BTreeSet;
 
-/// What a look at the publication asks for.
-struct WantedCopies {
-    /// A copy.
-    copy: bool,
-    /// And that nobody sees what is there until then.
-    hides: bool,
+/// What a publication check requires for one table.
+struct CopyRequirement {
+    /// Whether the table must be copied.
+    needs_copy: bool,
+    /// Whether the existing rows must be hidden until then.
+    must_hide: bool,
 }
 
 impl Coordinator {
-    /// A table's shape. `spoken` is the stream that is about to send changes of it, and what it says of it: a table that has no
-    /// copy there yet, is another one than before or whose rows are told apart otherwise is hidden before its first change.
+    /// Registers a table's schema. `relation_info` identifies the stream that is about to send changes to it, and its description of the table. The table is hidden before the first change if that stream has no copy of it yet, if it is a different relation than before, or if its rows are identified differently.
     pub fn handle_table(
         &mut self,
         now: HybridTime,
         name: &str,
         columns: Vec<Column>,
-        spoken: Option<(SourceTabletId, Spoken)>,
+        relation_info: Option<(SourceTabletId, RelationInfo)>,
     ) -> Promise<TableSchema> {
         let tables = &self.state().tables;
         let (table, version, is_known) = match tables.find(name) {
@@ -31,56 +30,55 @@ impl Coordinator {
                 let version = known.version_of(&columns);
                 (table, version, known.columns(version).is_some())
             }
-            None => (tables.next(), 1, false),
+            None => (tables.next_id(), 1, false),
         };
         if !is_known {
             self.log.add(now, Item::Table { table, name: name.to_owned(), version, columns: columns.clone() });
         }
-        if let Some((_, spoken)) = spoken.as_ref().filter(|_| self.state().commit_order == CommitOrder::CommonClock) {
-            self.keep_newest_columns(now, table, (spoken.relation, version), is_known);
+        if let Some((_, info)) = relation_info.as_ref().filter(|_| self.state().commit_order == CommitOrder::CommonClock) {
+            self.update_newest_columns(now, table, (info.relation, version), is_known);
         }
         let promise = self.log.promise(TableSchema { table, name: name.to_owned(), version, columns });
-        // The last word of a stream that has left may come late: nobody would make the copy that it asks for.
-        let heard =
-            |(stream, _): &(SourceTabletId, Spoken)| self.takes_copies() && self.state().taking_part(*stream).is_ok();
-        match spoken.filter(heard) {
-            Some((stream, spoken)) if self.handle_spoken(now, stream, name, (table, version), &spoken) => {
+        // The last message of a stream that has left may arrive late: no copier would make the copy that it requests.
+        let is_relevant =
+            |(stream, _): &(SourceTabletId, RelationInfo)| self.copies_per_stream() && self.state().active_stream(*stream).is_ok();
+        match relation_info.filter(is_relevant) {
+            Some((stream, info)) if self.handle_relation_info(now, stream, name, (table, version), &info) => {
                 self.log.promise(promise.value)
             }
             _ => promise,
         }
     }
 
-    /// A CDC service's table has the columns of its highest version, in whatever order they come, and also if it had them before.
-    fn keep_newest_columns(&mut self, now: HybridTime, table: TableId, told: (u32, u32), is_known: bool) {
+    /// A CDC service's table has the columns of its highest version, in whatever order versions arrive, even if it had those columns before.
+    fn update_newest_columns(&mut self, now: HybridTime, table: TableId, reported: (u32, u32), is_known: bool) {
         let newest = self.state().tables.source_versions.get(&table).copied();
         let (source_version, version) = match newest {
-            // Most tables only ever have their first.
-            _ if told.0 > newest.map_or(1, |(highest, _)| highest) => told,
+            // Most tables only ever have their first version.
+            _ if reported.0 > newest.map_or(1, |(highest, _)| highest) => reported,
             Some(newest) if !is_known => newest,
             _ => return,
         };
         self.log.add(now, Item::Cdc(CdcItem::Columns { table, source_version, version }));
     }
 
-    /// The stream is about to speak of a table. Whether that hides it; else nobody has to wait until the log knows: after a
-    /// crash the stream says it again.
-    fn handle_spoken(
+    /// Records that the stream is about to send changes to a table. Returns whether that requests a copy. If not, the caller need not wait for the log, because the stream repeats the information after a crash.
+    fn handle_relation_info(
         &mut self,
         now: HybridTime,
         stream: SourceTabletId,
         name: &str,
         (table, version): (TableId, u32),
-        Spoken { relation, content }: &Spoken,
+        RelationInfo { relation, content }: &RelationInfo,
     ) -> bool {
         let copy = self.state().table_copy(stream, name);
-        let is_lost = copy.is_some_and(|copy| {
-            // Who reads a server by himself has rows there that are found by the columns that they have.
-            let is_content = !self.replacing().replaces_tables() || !copy.is_over();
-            is_content && copy.published.holds_otherwise(content) && !planted(Bug::ContentForgotten)
+        let is_content_changed = copy.is_some_and(|copy| {
+            // On a server that is read directly, existing rows are located by the columns that they actually have.
+            let is_content = !self.replacement_rules().replaces_tables() || !copy.is_complete();
+            is_content && copy.published.changes_row_content(content) && !planted(Bug::ContentForgotten)
         });
-        let before = copy.map(|copy| copy.spoken);
-        if before == Some((*relation, version)) && !is_lost {
+        let before = copy.map(|copy| copy.relation_version);
+        if before == Some((*relation, version)) && !is_content_changed {
             return false;
         }
         let keys = |version: u32| {
@@ -88,56 +86,54 @@ impl Coordinator {
             Some(columns.iter().filter(|c| c.key).map(|c| c.name.as_str()).collect::<Vec<_>>())
         };
         let copied = copy.map_or(0, |copy| copy.published.relation);
-        let is_other = match before {
+        let is_different_table = match before {
             None => true,
             Some((0, _)) if copied != 0 && copied != *relation => true,
-            // Its rows are copied, and their key is as the publication had it.
+            // The rows were copied, with the key that the publication reported.
             Some((0, _)) => self.copied_key(stream, name).is_some_and(|known| Some(known) != keys(version)),
             Some((known, as_version)) => known != *relation || keys(as_version) != keys(version),
         };
-        let tells_apart_otherwise = is_other || is_lost;
-        if is_other {
+        let needs_copy = is_different_table || is_content_changed;
+        if is_different_table {
             self.copy_former_names(now, stream, name, *relation);
         }
-        if tells_apart_otherwise {
-            self.copy_requests().ask_for_others(now, stream, name);
-            // The next look at the publication says how far the stream must come first.
-            let hides = is_other || !self.replacing().replaces_tables();
-            self.copy_requests().ask_for_copy(now, stream, name, OpId::MAX, hides);
+        if needs_copy {
+            self.copy_requests().request_other_parts(now, stream, name);
+            // The next publication check sets the position that the stream must reach first.
+            let must_hide = is_different_table || !self.replacement_rules().replaces_tables();
+            self.copy_requests().request_copy(now, stream, name, OpId::MAX, must_hide);
         }
         self.add_columns(now, stream, name, content);
         self.log.add(now, Item::Spoken { stream, table: name.to_owned(), relation: *relation, version });
-        tells_apart_otherwise
+        needs_copy
     }
 
-    /// The stream sends a relation's changes under a new name. If it has its old name again before the publication is read
-    /// next, the table of that name lacks them.
+    /// Requests copies of a relation's former names when the stream sends its changes under a new name. If it is renamed back before the next publication check, the table of the old name would otherwise lack those changes.
     fn copy_former_names(&mut self, now: HybridTime, stream: SourceTabletId, name: &str, relation: u32) {
         let copies = self.state().stream(stream).map_or(&[][..], |record| &record.copies);
         let former = copies.iter().filter(|copy| copy.published.relation == relation && copy.table != name);
         for table in former.map(|copy| copy.table.clone()).collect::<Vec<_>>() {
-            self.copy_requests().ask_for_others(now, stream, &table);
-            self.copy_requests().ask_for_copy(now, stream, &table, OpId::MAX, false);
+            self.copy_requests().request_other_parts(now, stream, &table);
+            self.copy_requests().request_copy(now, stream, &table, OpId::MAX, false);
         }
     }
 
-    /// Every source has these columns now. Readers get them without waiting for the table's next change.
+    /// Records that every source now has these columns, so that readers get them without waiting for the table's next change.
     pub fn handle_current_columns(&mut self, now: HybridTime, name: &str, columns: Vec<Column>) -> Promise<()> {
         let TableSchema { table, version, .. } = self.handle_table(now, name, columns, None).value;
         self.log.add(now, Item::CurrentColumns { table, version });
         self.log.promise(())
     }
 
-    /// The names of the columns that told a table's rows apart when its publication was looked at last.
+    /// Returns the names of the table's key columns as of the last publication check.
     fn copied_key(&self, stream: SourceTabletId, name: &str) -> Option<Vec<&str>> {
-        let key = Scope::read(self.state().scope(stream, name)).key()?;
+        let key = Scope::parse(self.state().scope(stream, name)).key()?;
         let columns = &self.state().table_copy(stream, name)?.published.columns;
         let found = key.iter().map(|number| columns.iter().find(|column| column.number == *number));
         found.map(|column| column.map(|column| column.name.as_str())).collect()
     }
 
-    /// Rows without a key are about to hold these columns: one of them may be gone when the publication is looked at next. One that
-    /// is filled in older rows is left to that look, which asks for a copy.
+    /// Records the columns that rows without a key are about to contain, because one of them may be dropped before the next publication check. A column that has values in older rows is left to that check, which requests a copy.
     fn add_columns(&mut self, now: HybridTime, stream: SourceTabletId, name: &str, content: &[PublishedColumn]) {
         let Some(copy) = self.state().table_copy(stream, name) else { return };
         let mut table = copy.published.clone();
@@ -150,11 +146,10 @@ impl Coordinator {
         }
     }
 
-    /// What the stream's publication has, read before its server had flushed `flushed`. Answers the tables that may be
-    /// copied now.
+    /// Handles the contents of the stream's publication, read before its server had flushed `flushed`. Returns the tables that may be copied now.
     ///
     /// # Errors
-    /// Fenced.
+    /// The puller is fenced.
     pub fn handle_published(
         &mut self,
         now: HybridTime,
@@ -164,13 +159,13 @@ impl Coordinator {
         tables: &[PublishedTable],
     ) -> Result<Promise<Vec<String>>, Refused> {
         self.check_puller(stream, puller)?;
-        if !self.takes_copies() {
+        if !self.copies_per_stream() {
             return Ok(self.log.promise(Vec::new()));
         }
         let known = self.state().stream(stream).map_or(&[][..], |record| &record.copies);
         let published: BTreeSet<&str> = tables.iter().map(|table| table.name.as_str()).collect();
-        let gone = known.iter().filter(|copy| !published.contains(copy.table.as_str()));
-        for table in gone.map(|copy| copy.table.clone()).collect::<Vec<_>>() {
+        let removed = known.iter().filter(|copy| !published.contains(copy.table.as_str()));
+        for table in removed.map(|copy| copy.table.clone()).collect::<Vec<_>>() {
             distributed::hide(&mut self.log, now, stream, &table, true);
         }
         for table in tables {
@@ -195,35 +190,34 @@ impl Coordinator {
         table: &PublishedTable,
     ) {
         let known = self.state().table_copy(stream, &table.name);
-        let scope = Scope::read(self.state().scope(stream, &table.name));
-        let asked = known.map_or(WantedCopies { copy: true, hides: true }, |copy| asked_by(copy, &scope, table));
+        let scope = Scope::parse(self.state().scope(stream, &table.name));
+        let required = known.map_or(CopyRequirement { needs_copy: true, must_hide: true }, |copy| copy_requirement(copy, &scope, table));
         let mut described = PublishedTable { scope: String::new(), ..table.clone() };
-        if let Some(copy) = known.filter(|copy| !asked.copy && copy.state != CopyState::Pending) {
-            // While rows stand that hold a column which is gone, it is kept in mind: rows without a key are found by it, and
-            // another one of its name may be added.
-            let is_gone = |known: &&PublishedColumn| table.columns.iter().all(|column| column.number != known.number);
-            described.columns.extend(copy.published.columns.iter().filter(is_gone).cloned());
+        if let Some(copy) = known.filter(|copy| !required.needs_copy && copy.state != CopyState::Pending) {
+            // A dropped column is remembered while existing rows contain it: rows without a key are identified by it, and another column of the same name may be added.
+            let is_dropped = |known: &&PublishedColumn| table.columns.iter().all(|column| column.number != known.number);
+            described.columns.extend(copy.published.columns.iter().filter(is_dropped).cloned());
         }
-        let is_news = known.is_none_or(|copy| copy.published != described);
-        if asked.copy {
-            self.copy_requests().ask_for_others(now, stream, &table.name);
-            self.copy_requests().ask_for_copy(now, stream, &table.name, flushed, asked.hides);
+        let is_changed = known.is_none_or(|copy| copy.published != described);
+        if required.needs_copy {
+            self.copy_requests().request_other_parts(now, stream, &table.name);
+            self.copy_requests().request_copy(now, stream, &table.name, flushed, required.must_hide);
         }
-        if is_news {
+        if is_changed {
             self.log.add(now, Item::Published { stream, table: described });
         }
         self.add_scope(now, stream, table);
     }
 }
 
-/// What the publication says of a table now, against what is known of it.
-fn asked_by(copy: &TableCopy, scope: &Scope, table: &PublishedTable) -> WantedCopies {
-    let now = Scope::read(&table.scope);
-    let is_other = copy.published.relation != 0 && copy.published.relation != table.relation;
-    // A stream that spoke of the table first could not say how far it must come.
-    let is_undated = !matches!(copy.state, CopyState::Done { .. }) && copy.after == OpId::MAX;
-    let needs_copy = is_other || is_undated || scope.lacks(&now) || copy.published.needs_copy_as(&table.columns);
-    WantedCopies { copy: needs_copy, hides: is_other || scope.is_rekeyed(&now) }
+/// Compares the publication's current description of a table with the known one.
+fn copy_requirement(copy: &TableCopy, scope: &Scope, table: &PublishedTable) -> CopyRequirement {
+    let now = Scope::parse(&table.scope);
+    let is_different_table = copy.published.relation != 0 && copy.published.relation != table.relation;
+    // If the stream reported the table first, the position that it must reach is not set yet.
+    let lacks_position = !matches!(copy.state, CopyState::Done { .. }) && copy.after == OpId::MAX;
+    let needs_copy = is_different_table || lacks_position || scope.lacks(&now) || copy.published.needs_copy_for(&table.columns);
+    CopyRequirement { needs_copy, must_hide: is_different_table || scope.is_rekeyed(&now) }
 }
 
 #[cfg(test)]
@@ -233,39 +227,38 @@ mod tests {
     use crate::record::Epoch;
 
     #[test]
-    fn every_shape_that_a_table_had_is_known_by_the_version_that_its_rows_carry() {
+    fn every_past_schema_is_found_by_the_version_in_its_rows() {
         let now = HybridTime::from_micros(1);
         let settings = Settings { commit_order: CommitOrder::Ordered, ..Settings::default() };
         let mut machine = Coordinator::restore(settings, None).unwrap();
         machine.handle_opened(now, Epoch(1), "leader", &[]).unwrap();
         let column = |name: &str| Column { name: name.into(), type_name: "text".into(), key: name == "id" };
-        let told = [vec![column("id")], vec![column("id"), column("later")]]
+        let registered = [vec![column("id")], vec![column("id"), column("later")]]
             .map(|columns| machine.handle_table(now, "public.t", columns, None).value);
-        assert_eq!(told.each_ref().map(|shape| shape.version), [1, 2]);
-        let shapes =
-            |machine: &mut Coordinator| machine.take_reshaped().into_iter().flat_map(|(_, shapes)| shapes).collect();
-        let of_table: Vec<TableSchema> = shapes(&mut machine);
-        assert_eq!(of_table, told);
-        // Servers that rename a column and rename it back have the columns of old. Readers take the last, as of the server that is
-        // farthest.
-        let last = |machine: &Coordinator| machine.state().tables.schemas(TableId(0)).last().map(|shape| shape.version);
+        assert_eq!(registered.each_ref().map(|schema| schema.version), [1, 2]);
+        let changed_schemas =
+            |machine: &mut Coordinator| machine.take_changed_schemas().into_iter().flat_map(|(_, versions)| versions).collect();
+        let of_table: Vec<TableSchema> = changed_schemas(&mut machine);
+        assert_eq!(of_table, registered);
+        // Servers that rename a column and rename it back return to an old version. Readers use the last version, which is that of the most advanced server.
+        let last = |machine: &Coordinator| machine.state().tables.schemas(TableId(0)).last().map(|schema| schema.version);
         let [a, b] = ["a", "b"].map(|name| {
             let stream = machine.handle_stream_joined(now, name);
             machine.log.add(now, Item::CopyAsked { stream, table: "public.t".into(), after: OpId::MAX });
             stream
         });
-        for (stream, version, shown) in [(a, 1, 1), (a, 2, 2), (b, 1, 2), (a, 1, 1), (b, 2, 2), (b, 1, 1)] {
-            let spoken = Spoken { relation: 7, content: Vec::new() };
-            let columns = told[version - 1].columns.clone();
-            machine.handle_table(now, "public.t", columns, Some((stream, spoken)));
-            assert_eq!(last(&machine), Some(shown), "after version {version} of {stream:?}");
+        for (stream, version, expected) in [(a, 1, 1), (a, 2, 2), (b, 1, 2), (a, 1, 1), (b, 2, 2), (b, 1, 1)] {
+            let info = RelationInfo { relation: 7, content: Vec::new() };
+            let columns = registered[version - 1].columns.clone();
+            machine.handle_table(now, "public.t", columns, Some((stream, info)));
+            assert_eq!(last(&machine), Some(expected), "after version {version} of {stream:?}");
         }
-        assert_eq!(machine.take_reshaped().len(), 1);
-        // What is told again changes nothing, and costs nobody anything.
-        machine.handle_table(now, "public.t", told[0].columns.clone(), None);
-        assert_eq!(machine.take_reshaped(), []);
+        assert_eq!(machine.take_changed_schemas().len(), 1);
+        // Registering a known schema again changes nothing, and is not reported as a change.
+        machine.handle_table(now, "public.t", registered[0].columns.clone(), None);
+        assert_eq!(machine.take_changed_schemas(), []);
         let (position, snapshot) = machine.snapshot().unwrap();
         let mut restored = Coordinator::restore(Settings::default(), Some((position, &snapshot))).unwrap();
-        assert_eq!((last(&restored), shapes(&mut restored).len()), (Some(1), 2));
+        assert_eq!((last(&restored), changed_schemas(&mut restored).len()), (Some(1), 2));
     }
 }

@@ -1,25 +1,24 @@
-//! What is done because time has passed, in its order.
+//! Periodic work, in the order in which it runs.
 
 use super::Coordinator;
 use super::backpressure::Laggards;
 use crate::record::HybridTime;
 
 impl Coordinator {
-    /// Time has passed: about every 100 ms. It is needed for nudges, orphans, missing parts, questions that failed, and to
-    /// tell the log what the tablets applied when nothing else is said.
+    /// Runs the periodic work; called about every 100 ms. Needed for nudges, orphans, missing parts and failed queries, and to log the tablets' progress when there is no other input.
     pub fn handle_tick(&mut self, now: HybridTime) {
-        self.questions.retry();
+        self.queries.retry();
         self.delivery.add_applied(&mut self.log, now);
-        self.give_up_parts(now);
+        self.abandon_overdue_parts(now);
         self.settle(now);
-        self.show_copies(now);
+        self.make_copies_visible(now);
         self.admit_streams(now);
         self.settle(now);
         self.backpressure.update(Laggards {
             state: self.log.state(),
             delivery: &self.delivery,
-            questions: &self.questions,
+            queries: &self.queries,
         });
-        self.questions.ask_what_is_due(self.log.state(), now, &mut self.outputs);
+        self.queries.issue_due(self.log.state(), now, &mut self.outputs);
     }
 }

@@ -1,29 +1,28 @@
-//! What is to be looked at again.
+//! The list of transactions to evaluate again.
 
-use super::forgotten::Forgotten;
-use super::marked::MarkerFault;
+use super::evicted::EvictedTransactions;
+use super::marked::MarkerError;
 use crate::record::{TableId, TransactionId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{Hash, Hasher};
 
-/// Whom to look at next. Not part of the state: whoever restores it looks at every open transaction, and so finds the
-/// same again. Two states are equal whatever stands here.
+/// Transient work lists. They are not part of the state: after a restore, every open transaction is evaluated, which rebuilds them. Ignored when states are compared.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Agenda {
     /// Transactions whose gate may have opened.
     candidates: VecDeque<TransactionId>,
-    /// Who waits for whose earlier write (`release = "atomic"`), or earlier use of an id.
+    /// For each transaction, those that wait for its earlier write (`release = "atomic"`) or its earlier use of an ID.
     waiters: BTreeMap<TransactionId, BTreeSet<TransactionId>>,
-    /// Tables that have another shape since somebody asked for that; `None` before.
-    reshaped: Option<BTreeSet<TableId>>,
-    /// What a cut for backups will look at.
-    pub(crate) forgotten: Forgotten,
-    /// What people are to be told about markers.
-    pub(crate) marker_faults: VecDeque<(MarkerFault, String)>,
+    /// Tables whose schema has changed since the set was last taken; `None` until it is first taken.
+    changed_tables: Option<BTreeSet<TableId>>,
+    /// Evicted transactions that a backup cut needs.
+    pub(crate) evicted: EvictedTransactions,
+    /// Marker errors to report to operators.
+    pub(crate) marker_errors: VecDeque<(MarkerError, String)>,
 }
 
 impl Agenda {
-    /// A transaction's gate may have opened.
+    /// Schedules a transaction whose gate may have opened.
     pub(crate) fn push(&mut self, id: TransactionId) {
         if self.candidates.back() != Some(&id) {
             self.candidates.push_back(id);
@@ -34,32 +33,32 @@ impl Agenda {
         self.candidates.pop_front()
     }
 
-    /// A transaction waits for an earlier one.
+    /// Records that a transaction waits for an earlier one.
     pub(crate) fn await_earlier(&mut self, earlier: TransactionId, id: TransactionId) {
         self.waiters.entry(earlier).or_default().insert(id);
     }
 
-    /// Looks again at those who wait for this transaction.
+    /// Schedules the transactions that wait for this one.
     pub(super) fn wake_waiters(&mut self, id: TransactionId) {
         let woken = self.waiters.remove(&id).unwrap_or_default();
         woken.into_iter().for_each(|id| self.push(id));
     }
 
-    /// How many transactions others wait for.
-    pub(crate) fn awaited(&self) -> usize {
+    /// Returns the number of transactions that others wait for.
+    pub(crate) fn awaited_count(&self) -> usize {
         self.waiters.len()
     }
 
-    /// A table has another shape now.
-    pub(super) fn reshaped(&mut self, table: TableId) {
-        if let Some(reshaped) = &mut self.reshaped {
-            reshaped.insert(table);
+    /// Records that a table's schema has changed.
+    pub(super) fn schema_changed(&mut self, table: TableId) {
+        if let Some(changed) = &mut self.changed_tables {
+            changed.insert(table);
         }
     }
 
-    /// The tables that have another shape since this was last called; `None` at first.
-    pub(crate) fn take_reshaped(&mut self) -> Option<BTreeSet<TableId>> {
-        self.reshaped.replace(BTreeSet::new())
+    /// Returns the tables whose schema has changed since the last call; `None` on the first call.
+    pub(crate) fn take_changed_tables(&mut self) -> Option<BTreeSet<TableId>> {
+        self.changed_tables.replace(BTreeSet::new())
     }
 }
 

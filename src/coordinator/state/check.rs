@@ -1,5 +1,4 @@
-//! What a report may not say (rules "gate", "any order", "aborts are facts", "safe time"). A report that says it is refused whole, so that its stream stands still
-//! before the damage and not behind it.
+//! Validation of reports (rules "gate", "any order", "aborts are facts", "safe time"). An invalid report is rejected as a whole, so that its stream stops before the inconsistency rather than after it.
 
 use super::counts::{Counts, Tally, lists};
 use super::{Carried, Refused, State, StreamRecord, Transaction};
@@ -8,47 +7,47 @@ use crate::planted::{Bug, planted};
 use crate::record::{HybridTime, OpId, SourceTabletId, SourceTransactionId};
 use rustc_hash::FxHashMap;
 
-/// A Commit record's time, and whom it names.
+/// A Commit record's time, and the streams that it lists.
 type CommitContent<'a> = (HybridTime, Option<&'a [InvolvedStream]>);
 
-/// What the report itself says before the fact that is looked at.
+/// The effect of the report's own facts that precede the one being checked.
 #[derive(Default)]
 struct ReportSoFar<'r> {
-    /// Of a branch: with a common clock a transaction has one in a stream, whose opening is left out.
-    branches: FxHashMap<(&'r SourceTransactionId, Option<OpId>), SaidBranch>,
+    /// Keyed by transaction and opening position. With a common clock a transaction has one branch per stream, so the position is `None`.
+    branches: FxHashMap<(&'r SourceTransactionId, Option<OpId>), ReportedBranch>,
     commits: FxHashMap<&'r SourceTransactionId, (HybridTime, Option<Vec<InvolvedStream>>)>,
     aborted: Vec<&'r SourceTransactionId>,
     safe_time: HybridTime,
 }
 
 #[derive(Clone, Copy, Default)]
-struct SaidBranch {
+struct ReportedBranch {
     records: u64,
     applying: bool,
-    /// Its Applying record counts other writes than were taken.
+    /// Whether the count in its Applying record differs from the number of writes received.
     miscounted: bool,
     committed: bool,
     rolled_back: bool,
 }
 
 impl State {
-    /// A stream that the log knows, and whose word still counts.
+    /// Returns a stream that the log knows, and whose reports are still accepted.
     ///
     /// # Errors
-    /// There is none, or it left.
-    pub(crate) fn taking_part(&self, stream: SourceTabletId) -> Result<&StreamRecord, Refused> {
+    /// The stream is unknown, or has left.
+    pub(crate) fn active_stream(&self, stream: SourceTabletId) -> Result<&StreamRecord, Refused> {
         match self.stream(stream) {
             None => Err(Refused::UnknownStream(stream.to_string())),
-            Some(gone) if gone.is_gone() || stream < self.generation.first => {
-                Err(Refused::UnknownStream(gone.name.clone()))
+            Some(removed) if removed.is_removed() || stream < self.generation.first => {
+                Err(Refused::UnknownStream(removed.name.clone()))
             }
             Some(record) => Ok(record),
         }
     }
 
-    /// Refuses a report that cannot be true or does not follow. Answers its stream.
+    /// Rejects a report that is inconsistent or out of order. Returns its stream.
     pub(crate) fn check_report(&self, report: &Report) -> Result<&StreamRecord, Refused> {
-        let stream = self.taking_part(report.stream)?;
+        let stream = self.active_stream(report.stream)?;
         if report.puller != stream.puller && !planted(Bug::StalePullerReports) {
             return Err(Refused::Fenced { held: stream.puller });
         }
@@ -57,50 +56,50 @@ impl State {
             return Err(Refused::OutOfOrder { held: stream.checkpoint, follows: report.follows });
         }
         if report.upto < report.follows {
-            return Err(Refused::Damage(format!(
+            return Err(Refused::Inconsistent(format!(
                 "stream {} went back from {} to {}; its server was replaced or restored: check it, then copy this source tablet again",
                 stream.name, report.follows, report.upto
             )));
         }
-        let mut said = ReportSoFar::default();
-        for fact in report.facts.iter().filter(|fact| !self.disputes.is_void(fact)) {
-            self.check_fact(report, fact, &mut said).map_err(|cause| match self.dispute(report, fact) {
+        let mut so_far = ReportSoFar::default();
+        for fact in report.facts.iter().filter(|fact| !self.disputes.is_skipped(fact)) {
+            self.check_fact(report, fact, &mut so_far).map_err(|cause| match self.dispute(report, fact) {
                 Some(dispute) => Refused::Disputed(cause, Box::new(dispute)),
-                None => Refused::Damage(cause),
+                None => Refused::Inconsistent(cause),
             })?;
         }
         Ok(stream)
     }
 
-    fn check_fact<'r>(&self, report: &Report, fact: &'r Fact, said: &mut ReportSoFar<'r>) -> Result<(), String> {
+    fn check_fact<'r>(&self, report: &Report, fact: &'r Fact, so_far: &mut ReportSoFar<'r>) -> Result<(), String> {
         let stream = report.stream;
         match fact {
             Fact::Branch { transaction, opened, records, applying, .. } => {
                 let expected = applying.as_ref().and_then(|applying| applying.records);
-                self.check_branch(report, (transaction, *opened), *records, (applying.is_some(), expected), said)
+                self.check_branch(report, (transaction, *opened), *records, (applying.is_some(), expected), so_far)
             }
             Fact::Commit { transaction, branch: Some(opened), .. } => {
-                self.check_branch_commit(stream, transaction, *opened, said)
+                self.check_branch_commit(stream, transaction, *opened, so_far)
             }
             Fact::Commit { transaction, branch: None, time, involved, .. } => {
-                self.check_commit(stream, transaction, *time, involved, said)
+                self.check_commit(stream, transaction, *time, involved, so_far)
             }
             Fact::Aborted { transaction, branch: None, .. } => {
                 let known = self.known(transaction);
-                if known.is_some_and(|t| t.commit.is_some()) || said.commits.contains_key(transaction) {
+                if known.is_some_and(|t| t.commit.is_some()) || so_far.commits.contains_key(transaction) {
                     return Err(format!(
                         "stream {} aborts transaction {transaction}, which its source had committed",
                         self.stream_name(stream)
                     ));
                 }
-                said.aborted.push(transaction);
+                so_far.aborted.push(transaction);
                 Ok(())
             }
             Fact::Aborted { transaction, branch: Some(opened), .. } => {
-                self.check_rolled_back(stream, transaction, *opened, said)
+                self.check_rolled_back(stream, transaction, *opened, so_far)
             }
             Fact::SafeTime { time } => {
-                said.safe_time = said.safe_time.max(*time);
+                so_far.safe_time = so_far.safe_time.max(*time);
                 Ok(())
             }
             Fact::Split { children, .. } => self.check_split(stream, children),
@@ -118,14 +117,14 @@ impl State {
         (transaction, opened): (&'r SourceTransactionId, OpId),
         records: u64,
         (applying, expected): (bool, Option<u64>),
-        said: &mut ReportSoFar<'r>,
+        so_far: &mut ReportSoFar<'r>,
     ) -> Result<(), String> {
         let &Report { stream, follows, .. } = report;
         let name = self.stream_name(stream);
-        let known = self.branch_holder(transaction, stream, opened);
-        let held = known.map_or(Carried::default(), |t| self.held(t, stream, opened));
-        let before = said.branches.entry((transaction, self.opening(opened))).or_default();
-        if (held.complete || before.applying) && records > 0 {
+        let known = self.branch_transaction(transaction, stream, opened);
+        let logged = known.map_or(Carried::default(), |t| self.carried_so_far(t, stream, opened));
+        let before = so_far.branches.entry((transaction, self.branch_key(opened))).or_default();
+        if (logged.complete || before.applying) && records > 0 {
             return Err(format!(
                 "stream {name} carries a write of transaction {transaction} after its Applying record"
             ));
@@ -137,7 +136,7 @@ impl State {
         }
         before.records += records;
         before.applying |= applying;
-        let here = Carried { records: held.records + before.records, complete: held.complete || before.applying };
+        let here = Carried { records: logged.records + before.records, complete: logged.complete || before.applying };
         let stored = self.disputes.find(stream, transaction).and_then(|dispute| dispute.stored);
         if let Some(stored) = stored.filter(|stored| applying && *stored != here.records) {
             return Err(format!(
@@ -146,15 +145,14 @@ impl State {
             ));
         }
         let began_earlier = opened <= follows || here.records == 0;
-        if began_earlier && held.is_nothing() && self.commit_order == CommitOrder::CommonClock {
-            // Writes of it that were taken earlier are forgotten with it, because it was aborted or is repeated; or they were
-            // lost. Its Applying record counts for nothing then, and a Commit record waits for them (see the fold).
+        if began_earlier && logged.is_empty() && self.commit_order == CommitOrder::CommonClock {
+            // Its earlier writes were either evicted with the transaction, because it was aborted or is a repeat, or they were lost. Its Applying record is then ignored, and a Commit record waits for the writes (see `apply_branch`).
             return Ok(());
         }
         if let Some(expected) = expected.filter(|expected| *expected != here.records) {
-            let is_committed = known.is_some_and(|t| t.commit.is_some()) || said.commits.contains_key(transaction);
+            let is_committed = known.is_some_and(|t| t.commit.is_some()) || so_far.commits.contains_key(transaction);
             if !is_committed
-                && (self.is_below_copy(stream) || self.may_be_forgotten_in_part(report, transaction, known))
+                && (self.is_before_copy(stream) || self.may_be_partly_evicted(report, transaction, known))
             {
                 before.miscounted = true;
                 return Ok(());
@@ -166,9 +164,9 @@ impl State {
         }
         let Some(known) = known else { return Ok(()) };
         let Some(listed) = known.commit.as_ref().and_then(|commit| commit.listed.as_deref()) else { return Ok(()) };
-        // What was decided by its parent's count alone has no room for a child's write.
-        let is_named = || if known.decision.is_some() { lists(listed, stream) } else { self.names(listed, stream) };
-        if records > 0 && !is_named() {
+        // A transaction that was decided on the parent tablet's count alone cannot accept a child's write.
+        let is_listed = || if known.decision.is_some() { lists(listed, stream) } else { self.covers(listed, stream) };
+        if records > 0 && !is_listed() {
             return Err(format!(
                 "stream {name} carries a write of transaction {transaction}, whose Commit record does not name it"
             ));
@@ -176,11 +174,8 @@ impl State {
         if applying { self.check_counts(transaction, Some(known), listed, (stream, here)) } else { Ok(()) }
     }
 
-    /// Whether some of the transaction's writes may have been forgotten with it, because it was aborted: while a stream lags,
-    /// or is taken by another puller, the rest of them begins it anew. One whose Created record is known was not, as that
-    /// record comes before the Aborted record. What the Applying record counts matters only if it is committed, which
-    /// [`State::check_commit`] looks at.
-    fn may_be_forgotten_in_part(
+    /// Whether some of the transaction's writes may have been evicted with it after an abort: if a stream lags or changes puller, the remaining writes create the transaction again. That cannot have happened if its Created record is known, because that record precedes the Aborted record. The Applying record's count matters only if the transaction commits, which [`State::check_commit`] checks.
+    fn may_be_partly_evicted(
         &self,
         report: &Report,
         transaction: &SourceTransactionId,
@@ -199,22 +194,22 @@ impl State {
         transaction: &'r SourceTransactionId,
         time: HybridTime,
         involved: &Involvement,
-        said: &mut ReportSoFar<'r>,
+        so_far: &mut ReportSoFar<'r>,
     ) -> Result<(), String> {
-        let here = said.branches.get(&(transaction, None));
-        let is_new = said.commits.contains_key(transaction) || here.is_some_and(|here| here.records > 0);
-        if !is_new && !said.aborted.contains(&transaction) && self.is_finished(transaction, time) {
+        let here = so_far.branches.get(&(transaction, None));
+        let is_new = so_far.commits.contains_key(transaction) || here.is_some_and(|here| here.records > 0);
+        if !is_new && !so_far.aborted.contains(&transaction) && self.is_repeated_commit(transaction, time) {
             return Ok(());
         }
         let name = self.stream_name(stream);
         let known = self.known(transaction);
         let listed = self.listed(stream, involved);
         let aborted = known.is_some_and(|t| t.doomed || t.decision.is_some_and(|d| d.outcome == Outcome::Abort));
-        if aborted || said.aborted.contains(&transaction) {
+        if aborted || so_far.aborted.contains(&transaction) {
             return Err(format!("stream {name} commits transaction {transaction}, which its source had aborted"));
         }
         let logged = known.and_then(|t| t.commit.as_ref()).map(|commit| (commit.time, commit.listed.as_deref()));
-        let earlier = said.commits.get(transaction).map(|(time, listed)| (*time, listed.as_deref())).or(logged);
+        let earlier = so_far.commits.get(transaction).map(|(time, listed)| (*time, listed.as_deref())).or(logged);
         if let Some(earlier) = earlier {
             if earlier == (time, listed.as_deref()) {
                 return Ok(());
@@ -239,7 +234,7 @@ impl State {
                 self.stream_name(other)
             ));
         }
-        let promised = self.stream(stream).map_or(HybridTime::MIN, |record| record.safe_time).max(said.safe_time);
+        let promised = self.stream(stream).map_or(HybridTime::MIN, |record| record.safe_time).max(so_far.safe_time);
         let promised = self.safe.map_or(promised, |(_, safe)| promised.max(safe));
         if time <= promised && earlier.is_none() {
             return Err(format!(
@@ -249,23 +244,22 @@ impl State {
         if let Some(listed) = listed.as_deref() {
             let written = known.into_iter().flat_map(|t| &t.branches).filter(|b| b.records > 0).map(|b| b.stream);
             let written_here = here.filter(|branch| branch.records > 0).map(|_| stream);
-            if let Some(other) = written.chain(written_here).find(|other| !self.names(listed, *other)) {
+            if let Some(other) = written.chain(written_here).find(|other| !self.covers(listed, *other)) {
                 return Err(format!(
                     "stream {name} commits transaction {transaction} and does not name {}, which carries writes of it",
                     self.stream_name(other)
                 ));
             }
-            let held = known.map_or(Carried::default(), |t| self.held(t, stream, OpId::ZERO));
+            let carried = known.map_or(Carried::default(), |t| self.carried_so_far(t, stream, OpId::ZERO));
             let here = here.copied().unwrap_or_default();
-            let here = Carried { records: held.records + here.records, complete: held.complete || here.applying };
+            let here = Carried { records: carried.records + here.records, complete: carried.complete || here.applying };
             self.check_counts(transaction, known, listed, (stream, here))?;
         }
-        said.commits.insert(transaction, (time, listed));
+        so_far.commits.insert(transaction, (time, listed));
         Ok(())
     }
 
-    /// Whether a Commit record may take another's place. It may leave out a tablet only once that has promised to carry nothing
-    /// more of the transaction: if it is the wrong one of the two, nothing is torn.
+    /// Whether a Commit record may replace an earlier one. It may omit a tablet only once that tablet has promised to carry nothing more of the transaction, so that nothing is torn even if it is the wrong one of the two.
     fn corrects(&self, earlier: CommitContent<'_>, later: CommitContent<'_>) -> bool {
         let ((time, Some(earlier)), (same, Some(later))) = (earlier, later) else { return false };
         let has_passed = |stream| self.stream(stream).is_some_and(|record| record.left || record.safe_time >= time);
@@ -277,12 +271,12 @@ impl State {
         stream: SourceTabletId,
         transaction: &'r SourceTransactionId,
         opened: OpId,
-        said: &mut ReportSoFar<'r>,
+        so_far: &mut ReportSoFar<'r>,
     ) -> Result<(), String> {
         let name = self.stream_name(stream);
-        let known = self.branch_holder(transaction, stream, opened);
+        let known = self.branch_transaction(transaction, stream, opened);
         let branch = known.and_then(|t| t.branch(stream, opened));
-        let before = said.branches.get_mut(&(transaction, self.opening(opened)));
+        let before = so_far.branches.get_mut(&(transaction, self.branch_key(opened)));
         if branch.is_none() && before.is_none() {
             return Err(format!(
                 "stream {name} commits transaction {transaction}, whose PREPARE at {opened} it never carried"
@@ -292,7 +286,7 @@ impl State {
         if doomed || before.as_ref().is_some_and(|before| before.rolled_back) {
             return Err(format!("stream {name} commits a branch of transaction {transaction} that it had rolled back"));
         }
-        said.branches.entry((transaction, self.opening(opened))).or_default().committed = true;
+        so_far.branches.entry((transaction, self.branch_key(opened))).or_default().committed = true;
         Ok(())
     }
 
@@ -301,17 +295,17 @@ impl State {
         stream: SourceTabletId,
         transaction: &'r SourceTransactionId,
         opened: OpId,
-        said: &mut ReportSoFar<'r>,
+        so_far: &mut ReportSoFar<'r>,
     ) -> Result<(), String> {
         let name = self.stream_name(stream);
-        let known = self.branch_holder(transaction, stream, opened);
+        let known = self.branch_transaction(transaction, stream, opened);
         if known.is_some_and(|t| matches!(t.decision.map(|d| d.outcome), Some(Outcome::Commit(_)))) {
             return Err(format!(
                 "stream {name} rolls back its branch of transaction {transaction}, which is committed: another server committed it and this one did not"
             ));
         }
         let ended = known.is_some_and(|t| !t.doomed && t.branch(stream, opened).is_some_and(|b| b.ended));
-        let before = said.branches.entry((transaction, self.opening(opened))).or_default();
+        let before = so_far.branches.entry((transaction, self.branch_key(opened))).or_default();
         if ended || before.committed {
             return Err(format!(
                 "stream {name} rolls back a branch of transaction {transaction} that it had committed"
@@ -321,12 +315,12 @@ impl State {
         Ok(())
     }
 
-    /// A tablet is split into others that go on, or were split themselves by now; never into one that it came from.
+    /// A tablet may be split only into tablets that are active or have been split themselves, and never into one of its ancestors.
     fn check_split(&self, stream: SourceTabletId, children: &[SourceTabletId]) -> Result<(), String> {
-        let goes_on = |child: &SourceTabletId| {
-            !self.goes_on_in(*child, stream) && self.stream(*child).is_some_and(|record| !record.is_gone())
+        let is_valid = |child: &SourceTabletId| {
+            !self.is_self_or_ancestor_of(*child, stream) && self.stream(*child).is_some_and(|record| !record.is_removed())
         };
-        if children.is_empty() || !children.iter().all(goes_on) {
+        if children.is_empty() || !children.iter().all(is_valid) {
             return Err(format!(
                 "stream {} says that its tablet was split into {}, which are no streams that go on after it",
                 self.stream_name(stream),
@@ -340,8 +334,8 @@ impl State {
         self.transactions.find(source).and_then(|id| self.transactions.get(id))
     }
 
-    /// The transaction that a fact of this branch speaks of.
-    fn branch_holder(
+    /// Returns the transaction that this branch belongs to.
+    fn branch_transaction(
         &self,
         source: &SourceTransactionId,
         stream: SourceTabletId,
@@ -350,18 +344,18 @@ impl State {
         match self.commit_order {
             CommitOrder::CommonClock => self.known(source),
             CommitOrder::Ordered | CommitOrder::Atomic => {
-                self.holder(source, stream, opened).and_then(|id| self.transactions.get(id))
+                self.find_by_branch(source, stream, opened).and_then(|id| self.transactions.get(id))
             }
         }
     }
 
-    /// How a branch is told from others of its transaction and stream: with a common clock there are none.
-    fn opening(&self, opened: OpId) -> Option<OpId> {
+    /// Returns the key that distinguishes a branch from others of its transaction and stream. With a common clock there are no others.
+    fn branch_key(&self, opened: OpId) -> Option<OpId> {
         (self.commit_order != CommitOrder::CommonClock).then_some(opened)
     }
 
-    /// What the stream has carried of the transaction; without a common clock, of this branch.
-    fn held(&self, transaction: &Transaction, stream: SourceTabletId, opened: OpId) -> Carried {
+    /// Returns what the stream has carried of the transaction or, without a common clock, of this branch.
+    fn carried_so_far(&self, transaction: &Transaction, stream: SourceTabletId, opened: OpId) -> Carried {
         match self.commit_order {
             CommitOrder::CommonClock => transaction.carried_by(stream),
             CommitOrder::Ordered | CommitOrder::Atomic => transaction
@@ -370,8 +364,7 @@ impl State {
         }
     }
 
-    /// Whom a Commit record names, in order, so that two of them can be compared; `None`: found out by discovery, or
-    /// without a common clock only its own stream.
+    /// Returns the streams that a Commit record lists, sorted so that two records can be compared. Returns `None` if they are found by discovery or if, without a common clock, only the record's own stream is involved.
     pub(crate) fn listed(&self, stream: SourceTabletId, involved: &Involvement) -> Option<Vec<InvolvedStream>> {
         match involved {
             Involvement::Listed(listed) => {
@@ -386,7 +379,7 @@ impl State {
         }
     }
 
-    /// The Commit record's counts against the tablets that are complete.
+    /// Checks the Commit record's counts against the tablets that have sent all their writes.
     fn check_counts(
         &self,
         source: &SourceTransactionId,
@@ -396,9 +389,9 @@ impl State {
     ) -> Result<(), String> {
         let counts = Counts { state: self, transaction: known, reported: Some(here) };
         for involved in listed {
-            if let (Some(expected), Tally::Wrong(taken)) = (involved.records, counts.tally(involved, listed)) {
+            if let (Some(expected), Tally::Mismatch(received)) = (involved.records, counts.tally(involved, listed)) {
                 return Err(format!(
-                    "the Commit record of transaction {source} says that stream {} carries {expected} of its writes, but {taken} were taken",
+                    "the Commit record of transaction {source} says that stream {} carries {expected} of its writes, but {received} were taken",
                     self.stream_name(involved.stream),
                 ));
             }

@@ -1,55 +1,37 @@
-//! Copies of tables while everything else goes on: what the fold knows of each, and when one may begin and be shown.
+//! Copying tables while replication continues: the state of each copy, and when it may start and become visible.
 //!
-//! A **copy** brings one stream's part of one table from a snapshot that was taken while the stream runs. Versions of that
-//! table that the stream brings meanwhile are decided and applied as ever, so the copied rows must find their place below
-//! them, and nobody may see a part of it. Three facts settle that:
+//! A **copy** transfers one stream's part of one table from a snapshot taken while the stream is running. Versions of that table that the stream carries in the meantime are decided and applied as usual, so the copied rows must be ordered before them, and no reader may see a partial copy. Three log items ensure this:
 //!
-//! 1. **Asked for** ([`CopyState::Pending`]), because the table is new in the publication, is another one of the same
-//!    name, has changed its columns, or because somebody asked. It may begin once everything that committed in the stream
-//!    at or below the position read when that was noticed is decided: what its stream said of the table under its old
-//!    name or columns then has times below the copy's.
-//! 2. **Begun** ([`CopyState::Running`]) names the hybrid time of the copied rows, the **base**, above every time in the
-//!    log, and is durable before the snapshot is taken. Whatever is decided later lies above the base, and is applied on top
-//!    of the copied rows. Whatever was decided earlier is in the snapshot, the branches too that the server had not ended
-//!    then: a snapshot comes with a slot, which waits until everything has ended that was prepared when it was asked for.
-//!    What committed between the two is in the snapshot, and is decided above the base. Beside a copy every version keeps the
-//!    number that its server gave the transaction, and the copied rows come with the numbers that the snapshot sees
-//!    ([`crate::record::Seen`]): what it sees does not count above them. (Where readers see an earlier copy meanwhile, it counts:
-//!    the same whole rows once more change nothing.) Each attempt has a base of its own: rows of one that was cut off are never
-//!    seen.
-//! 3. **Shown** ([`crate::coordinator::Item::CopyShown`]) once every row is durable and everything that committed in the stream at or
-//!    below the snapshot's position is decided. A decision rests on discovery, which has made every other server's stream
-//!    pass a position read after that commit; so this is the fence taken anew, for exactly the transactions that are in
-//!    the copy: none is shown by half. Readers from that entry and time on see the copied rows and what lies above the base;
-//!    readers before it what they saw before.
+//! 1. **Requested** ([`CopyState::Pending`]), because the table is new in the publication, was replaced by another of the same name, has changed its columns, or because an operator asked. The copy may start once everything is decided that committed in the stream at or before the position read when the need was noticed: the stream's writes to the table under its old name or columns then have times before the copy's.
+//! 2. **Started** ([`CopyState::Running`]) sets the hybrid time of the copied rows, the **base**, after every time in the log, and is durable before the snapshot is taken. Whatever is decided later is after the base, and is applied on top of the copied rows. Whatever was decided earlier is in the snapshot, including branches that the server had not yet finished: a snapshot comes from a slot, whose creation waits for every transaction that was prepared when it was requested. A transaction that committed between the two points is in the snapshot, and is also decided after the base. So during a copy every version stores its transaction's xid, and the copied rows come with the xids that the snapshot sees ([`crate::record::XidSnapshot`]): versions of those transactions are ignored on top of the copy. (For readers of an earlier copy they still apply: writing the same complete rows again changes nothing.) Each attempt has its own base, so the rows of an interrupted attempt are never visible.
+//! 3. **Visible** ([`crate::coordinator::Item::CopyShown`]) once every row is durable and everything that committed in the stream at or before the snapshot's position is decided. A decision depends on discovery, which has made every other server's stream pass a position read after that commit; so this acts as a new start fence for exactly the transactions in the copy, and none is partially visible. Readers from that entry and time on see the copied rows and the versions after the base; earlier readers see what they saw before.
 //!
-//! A table that leaves the publication, or whose rows can no longer be told apart as before, is **hidden** from an entry
-//! and time on ([`crate::coordinator::Item::CopyHidden`]): nothing that its stream brings is seen until a copy is shown.
+//! A table that leaves the publication, or whose rows can no longer be identified as before, is **hidden** from an entry and time on ([`crate::coordinator::Item::CopyHidden`]): nothing that its stream carries for it is visible until a copy is.
 //!
-//! The initial copies are one for each table, from the slot's own snapshot; nobody reads before all of them are shown.
+//! The initial copies, one per table, use the slot's own snapshot; no reads are served until all of them are visible.
 
-use super::{Start, State, StreamRecord};
+use super::{StartPhase, State, StreamRecord};
 use crate::coordinator::log::{CommitOrder, CopyState, PublishedTable};
 use crate::record::{HybridTime, LogPosition, OpId, SourceTabletId, TransactionId};
 use serde::{Deserialize, Serialize};
 
-/// What the fold knows of one stream's part of one table.
+/// The state of one stream's part of one table.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableCopy {
     /// `schema.table`.
     pub table: String,
-    /// How the server described it when it was last looked at; no columns before.
+    /// The server's description at the last publication check; has no columns before the first check.
     pub published: PublishedTable,
-    /// The relation and the version of its columns under which the stream spoke of it last; zero before.
-    pub spoken: (u32, u32),
-    /// How far its copy is.
+    /// The relation OID and column version under which the stream last sent the table; zero if it has not yet.
+    pub relation_version: (u32, u32),
+    /// The progress of the copy.
     pub state: CopyState,
-    /// The copy may begin once everything is decided that committed in the stream at or below this position.
+    /// The copy may start once every transaction that committed in the stream at or before this position is decided.
     pub after: OpId,
-    /// The base of the copy that is shown.
-    pub shown: Option<HybridTime>,
-    /// The entry that showed it.
-    pub shown_at: LogPosition,
+    /// The base of the visible copy.
+    pub visible_base: Option<HybridTime>,
+    /// The entry that last made a copy visible.
+    pub visible_at: LogPosition,
 }
 
 impl TableCopy {
@@ -57,150 +39,148 @@ impl TableCopy {
         Self {
             table: table.to_owned(),
             published: PublishedTable { name: table.to_owned(), ..PublishedTable::default() },
-            spoken: (0, 0),
+            relation_version: (0, 0),
             state: CopyState::Pending,
             after: OpId::MAX,
-            shown: None,
-            shown_at: LogPosition(0),
+            visible_base: None,
+            visible_at: LogPosition(0),
         }
     }
 
-    /// The base and the snapshot's position of a copy whose rows are all durable, and which is not shown.
+    /// Returns the base and snapshot position of a copy whose rows are all durable, but not yet visible.
     #[must_use]
-    pub fn to_show(&self) -> Option<(HybridTime, OpId)> {
+    pub fn as_ready(&self) -> Option<(HybridTime, OpId)> {
         match self.state {
-            CopyState::Done { base, snapshot, .. } if self.shown != Some(base) => Some((base, snapshot)),
+            CopyState::Done { base, snapshot, .. } if self.visible_base != Some(base) => Some((base, snapshot)),
             _ => None,
         }
     }
 
-    /// What its stream must have come to before it may begin or be shown, as far as that is known.
+    /// Returns the position that the stream must reach before the copy may start or become visible, if known.
     #[must_use]
     pub fn waits_for(&self) -> Option<OpId> {
         match self.state {
-            CopyState::Done { .. } => self.to_show().map(|(_, snapshot)| snapshot),
+            CopyState::Done { .. } => self.as_ready().map(|(_, snapshot)| snapshot),
             CopyState::Pending | CopyState::Running { .. } => Some(self.after).filter(|after| *after != OpId::MAX),
         }
     }
 
-    /// Whether every row is durable, and shown.
+    /// Whether every row is durable and visible.
     #[must_use]
-    pub fn is_over(&self) -> bool {
-        matches!(self.state, CopyState::Done { base, .. } if self.shown == Some(base))
+    pub fn is_complete(&self) -> bool {
+        matches!(self.state, CopyState::Done { base, .. } if self.visible_base == Some(base))
     }
 }
 
 impl State {
-    /// A stream's part of a table.
+    /// Returns a stream's part of a table.
     #[must_use]
     pub fn table_copy(&self, stream: SourceTabletId, table: &str) -> Option<&TableCopy> {
         let copies = &self.stream(stream)?.copies;
-        copies.binary_search_by(|copy| copy.table.as_str().cmp(table)).ok().map(|place| &copies[place])
+        copies.binary_search_by(|copy| copy.table.as_str().cmp(table)).ok().map(|index| &copies[index])
     }
 
-    /// How a stream's part of a table is published ([`crate::coordinator::Scope`]).
+    /// Returns how a stream's part of a table is published ([`crate::coordinator::Scope`]).
     pub(crate) fn scope(&self, stream: SourceTabletId, table: &str) -> &str {
         self.scopes.get(&stream).and_then(|scopes| scopes.get(table)).map_or("", String::as_str)
     }
 
-    /// As [`State::table_copy`], begun if it is not known.
+    /// Like [`State::table_copy`], but creates the part if it is unknown.
     pub(super) fn table_copy_mut(&mut self, stream: SourceTabletId, table: &str) -> Option<&mut TableCopy> {
         let copies = &mut self.stream_mut(stream)?.copies;
-        let place = match copies.binary_search_by(|copy| copy.table.as_str().cmp(table)) {
-            Ok(place) => place,
-            Err(place) => {
-                copies.insert(place, TableCopy::new(table));
-                place
+        let index = match copies.binary_search_by(|copy| copy.table.as_str().cmp(table)) {
+            Ok(index) => index,
+            Err(index) => {
+                copies.insert(index, TableCopy::new(table));
+                index
             }
         };
-        copies.get_mut(place)
+        copies.get_mut(index)
     }
 
-    /// A stream whose part of the table is being copied, where readers at this position would miss it: they see no stream's
-    /// part, or saw this one's before it had to join anew.
+    /// Returns a stream whose part of the table is being copied, if readers at this position would miss it: either no stream's part is visible to them, or this stream's part was visible before it had to rejoin.
     #[must_use]
     pub fn unreadable(&self, table: &str, position: LogPosition) -> Option<SourceTabletId> {
         if self.commit_order == CommitOrder::CommonClock {
             return None;
         }
-        let had = |name: &str| {
+        let had_table = |name: &str| {
             let before = self.streams.iter().filter(|stream| stream.left && stream.name == name);
             before.flat_map(|stream| &stream.copies).any(|copy| copy.table == table)
         };
-        // One that takes part by now does so from an entry on, which these readers may lie before.
+        // A stream that has finished joining is visible only from some entry on, and these readers may be before that entry.
         let is_missed = |stream: &&StreamRecord| {
             let copies = &stream.copies;
-            stream.joining.is_some() || !copies.is_empty() && copies.iter().all(|copy| copy.shown_at > position)
+            stream.joining.is_some() || !copies.is_empty() && copies.iter().all(|copy| copy.visible_at > position)
         };
-        let mut rejoining = self.streams.iter().filter(|stream| !stream.left && had(&stream.name));
+        let mut rejoining = self.streams.iter().filter(|stream| !stream.left && had_table(&stream.name));
         if let Some(stream) = rejoining.find(is_missed) {
             return Some(stream.stream);
         }
         let live = self.streams.iter().filter(|stream| !stream.left).map(|stream| stream.stream);
         let parts = live.filter_map(|stream| Some((stream, self.table_copy(stream, table)?)));
         let parts: Vec<_> = parts.collect();
-        let seen = parts.iter().any(|(_, copy)| copy.shown.is_some() && copy.shown_at <= position);
-        parts.first().filter(|_| !seen).map(|(stream, _)| *stream)
+        let is_visible = parts.iter().any(|(_, copy)| copy.visible_base.is_some() && copy.visible_at <= position);
+        parts.first().filter(|_| !is_visible).map(|(stream, _)| *stream)
     }
 
-    /// Whether readers at this position miss rows of any table that they saw before, and will see again.
+    /// Whether readers at this position miss rows of any table that were visible before, and will be again.
     #[must_use]
     pub fn misses_rows(&self, position: LogPosition) -> bool {
         let is_missed =
-            |copy: &TableCopy| copy.shown_at > position || copy.shown.is_none() && copy.shown_at > LogPosition(0);
+            |copy: &TableCopy| copy.visible_at > position || copy.visible_base.is_none() && copy.visible_at > LogPosition(0);
         let had_rows = |name: &str| self.streams.iter().any(|s| s.left && s.name == name && !s.copies.is_empty());
         let mut live = self.streams.iter().filter(|stream| !stream.left);
         live.any(|stream| stream.copies.iter().any(is_missed) || stream.joining.is_some() && had_rows(&stream.name))
     }
 
-    /// A transaction that committed in the stream at or below the position and is not decided, or that may come.
+    /// Looks for an undecided transaction that committed in the stream at or before the position, or that may still arrive.
     pub(crate) fn undecided_upto(&self, stream: SourceTabletId, position: OpId) -> Undecided {
         if position == OpId::ZERO {
             return Undecided::None;
         }
-        if self.stream(stream).is_none_or(|record| record.head < position) || self.start != Start::Over {
-            return Undecided::MayCome;
+        if self.stream(stream).is_none_or(|record| record.head < position) || self.start != StartPhase::Complete {
+            return Undecided::MayArrive;
         }
         let committed = |id: &TransactionId| {
             let branches = self.transactions.get(*id).map_or(&[][..], |t| &t.branches);
-            branches.iter().any(|b| b.stream == stream && b.ended && b.mentioned <= position)
+            branches.iter().any(|b| b.stream == stream && b.ended && b.last_position <= position)
         };
         let found = self.undecided.iter().map(|(_, id)| *id).find(committed);
         found.map_or(Undecided::None, Undecided::Transaction)
     }
 
-    /// Whether every table of every stream that readers wait for is copied and shown.
-    pub(crate) fn copies_are_shown(&self) -> bool {
+    /// Whether every table of every stream that readers wait for is copied and visible.
+    pub(crate) fn are_copies_visible(&self) -> bool {
         let awaited = self.streams.iter().filter(|stream| !stream.left && stream.joining.is_none());
-        awaited.flat_map(|stream| &stream.copies).all(TableCopy::is_over)
+        awaited.flat_map(|stream| &stream.copies).all(TableCopy::is_complete)
     }
 }
 
-/// What of a stream's commits up to a position is not decided.
+/// Whether any of a stream's commits up to a position are undecided.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Undecided {
     None,
-    /// This one, and perhaps others.
+    /// This transaction is undecided, and perhaps others.
     Transaction(TransactionId),
-    /// The stream has not come that far, or the start is not over.
-    MayCome,
+    /// The stream has not reached the position, or the start phase is not complete.
+    MayArrive,
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// A reader's point may be older than what the machine knows: the part of a stream that joined anew is missed below
-    /// the entry that shows it, also where it takes part by now.
+    /// A read point may be older than the machine's state: the part of a rejoined stream is missing before the entry that makes it visible, even if the stream has since finished joining.
     #[test]
-    fn a_table_is_unreadable_below_the_entry_that_shows_a_part_again() {
+    fn a_table_is_unreadable_before_a_rejoined_part_is_visible() {
         let mut state = State { commit_order: CommitOrder::Ordered, ..State::default() };
-        for (number, name, shown_at) in [(0, "a", 5), (1, "b", 6), (2, "b", 15)] {
+        for (number, name, visible_at) in [(0, "a", 5), (1, "b", 6), (2, "b", 15)] {
             let mut record = StreamRecord::new(SourceTabletId(number), name.into(), HybridTime::MIN);
             record.joining = None;
             record.left = number == 1;
             let mut copy = TableCopy::new("public.t");
-            (copy.shown, copy.shown_at) = (Some(HybridTime::MIN), LogPosition(shown_at));
+            (copy.visible_base, copy.visible_at) = (Some(HybridTime::MIN), LogPosition(visible_at));
             record.copies.push(copy);
             state.streams.push(record);
         }

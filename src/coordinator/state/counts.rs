@@ -1,17 +1,17 @@
-//! A Commit record's tablets and counts against what the streams have carried, over splits and merges.
+//! Compares a Commit record's tablets and counts with what the streams have carried, across splits and merges.
 
 use super::{Carried, State, Transaction};
 use crate::coordinator::log::InvolvedStream;
 use crate::record::SourceTabletId;
 
-/// What has come of one tablet that a Commit record names.
+/// The result of that comparison for one tablet that a Commit record lists.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Tally {
-    /// More may come.
-    Open,
-    Right,
-    /// All has come, and these are other than the Commit record counts.
-    Wrong(u64),
+    /// More writes may arrive.
+    Incomplete,
+    Match,
+    /// All writes have arrived, and this count differs from the Commit record's.
+    Mismatch(u64),
 }
 
 /// A transaction's writes by stream.
@@ -19,7 +19,7 @@ pub(super) enum Tally {
 pub(super) struct Counts<'a> {
     pub(super) state: &'a State,
     pub(super) transaction: Option<&'a Transaction>,
-    /// What a stream has with a report that is not folded yet.
+    /// One stream's totals including a report that has not been applied yet.
     pub(super) reported: Option<(SourceTabletId, Carried)>,
 }
 
@@ -28,25 +28,25 @@ impl<'a> Counts<'a> {
         Self { state, transaction: Some(transaction), reported: None }
     }
 
-    /// The count of a tablet that was split is its own, or the sum with its children's.
+    /// Checks one tablet's count. For a tablet that was split, it may be the tablet's own count or the sum with its children's.
     pub(super) fn tally(&self, involved: &InvolvedStream, listed: &[InvolvedStream]) -> Tally {
         let (all, tablet) = (self.with_children(involved.stream), involved.stream);
         let has_ended = !self.state.children(tablet).is_empty();
         match involved.records {
-            // Its Split record says that nothing more comes, as an Applying record would.
-            Some(own) if has_ended && own == self.own(tablet).records && !self.has_unnamed(tablet, listed) => {
-                Tally::Right
+            // Like an Applying record, its Split record means that nothing more will arrive.
+            Some(own) if has_ended && own == self.own(tablet).records && !self.has_unlisted_writes(tablet, listed) => {
+                Tally::Match
             }
-            _ if !all.complete => Tally::Open,
-            Some(expected) if expected != all.records => Tally::Wrong(all.records),
-            _ => Tally::Right,
+            _ if !all.complete => Tally::Incomplete,
+            Some(expected) if expected != all.records => Tally::Mismatch(all.records),
+            _ => Tally::Match,
         }
     }
 
-    /// The stream to wait for: of a tablet that was split, the first child that has not reported.
-    pub(super) fn who_lacks(&self, stream: SourceTabletId) -> SourceTabletId {
-        let silent = self.state.children(stream).iter().find(|child| !self.with_children(**child).complete);
-        silent.map_or(stream, |child| self.who_lacks(*child))
+    /// Returns the stream to wait for: for a tablet that was split, the first child that has not reported.
+    pub(super) fn awaited_stream(&self, stream: SourceTabletId) -> SourceTabletId {
+        let incomplete = self.state.children(stream).iter().find(|child| !self.with_children(**child).complete);
+        incomplete.map_or(stream, |child| self.awaited_stream(*child))
     }
 
     fn own(&self, tablet: SourceTabletId) -> Carried {
@@ -56,7 +56,7 @@ impl<'a> Counts<'a> {
         }
     }
 
-    /// Complete when the tablet's own Applying record has arrived, or all its children's.
+    /// Returns the totals including descendants. They are complete when the tablet's own Applying record has arrived, or those of all its children.
     fn with_children(&self, tablet: SourceTabletId) -> Carried {
         let (mut carried, children) = (self.own(tablet), self.state.children(tablet));
         let mut all = !children.is_empty();
@@ -69,10 +69,10 @@ impl<'a> Counts<'a> {
         carried
     }
 
-    /// Whether a descendant carried writes that has no count of its own.
-    fn has_unnamed(&self, tablet: SourceTabletId, listed: &[InvolvedStream]) -> bool {
-        let mut unnamed = self.state.children(tablet).iter().filter(|child| !lists(listed, **child));
-        unnamed.any(|child| self.own(*child).records > 0 || self.has_unnamed(*child, listed))
+    /// Whether a descendant without a count of its own in the Commit record carried writes.
+    fn has_unlisted_writes(&self, tablet: SourceTabletId, listed: &[InvolvedStream]) -> bool {
+        let mut unlisted = self.state.children(tablet).iter().filter(|child| !lists(listed, **child));
+        unlisted.any(|child| self.own(*child).records > 0 || self.has_unlisted_writes(*child, listed))
     }
 }
 
@@ -85,14 +85,13 @@ impl State {
         self.stream(tablet).map_or(&[], |record| &record.children)
     }
 
-    /// Whether a Commit record that lists these tablets speaks of this one: by its name, by that of a tablet that was
-    /// split into it, or by those that it was split into.
-    pub(super) fn names(&self, listed: &[InvolvedStream], stream: SourceTabletId) -> bool {
-        let is_kin = |other| self.goes_on_in(other, stream) || self.goes_on_in(stream, other);
-        lists(listed, stream) || listed.iter().any(|involved| is_kin(involved.stream))
+    /// Whether a Commit record that lists these tablets covers this stream: directly, through an ancestor, or through a descendant.
+    pub(super) fn covers(&self, listed: &[InvolvedStream], stream: SourceTabletId) -> bool {
+        let is_related = |other| self.is_self_or_ancestor_of(other, stream) || self.is_self_or_ancestor_of(stream, other);
+        lists(listed, stream) || listed.iter().any(|involved| is_related(involved.stream))
     }
 
-    pub(super) fn goes_on_in(&self, tablet: SourceTabletId, stream: SourceTabletId) -> bool {
-        tablet == stream || self.children(tablet).iter().any(|child| self.goes_on_in(*child, stream))
+    pub(super) fn is_self_or_ancestor_of(&self, tablet: SourceTabletId, stream: SourceTabletId) -> bool {
+        tablet == stream || self.children(tablet).iter().any(|child| self.is_self_or_ancestor_of(*child, stream))
     }
 }

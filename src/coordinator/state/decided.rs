@@ -1,9 +1,9 @@
-//! What a decision asks of the replica's tablets, and where a reader stands among decisions.
+//! The work that a decision creates for the replica tablets, and read points among the decisions.
 
 use crate::coordinator::log::LocalItem;
 use crate::record::{BranchId, HybridTime, LogPosition, ReplicaTabletId, SourceTabletId, TableId, TransactionId};
 
-/// What a decision asks of one tablet.
+/// The work that a decision creates for one tablet.
 #[derive(Clone, PartialEq, Eq, Debug, Hash)]
 pub enum Work {
     /// Turn these branches' provisional records into versions.
@@ -11,29 +11,27 @@ pub enum Work {
         transaction: TransactionId,
         /// Its commit hybrid time.
         time: HybridTime,
-        /// Its branches that wrote to this tablet, in the order in which they are to be applied; within one
-        /// transaction a write beats another stream's delete of the same key.
+        /// Its branches that wrote to this tablet, in the order in which they must be applied. Within one transaction, a write takes precedence over another stream's delete of the same key.
         branches: Vec<BranchId>,
-        /// Every replica tablet that it wrote to: the Commit record of this tablet's own WAL names them.
+        /// Every replica tablet that it wrote to, which the Commit record in this tablet's own WAL lists.
         tablets: Vec<ReplicaTabletId>,
     },
-    /// What readers see of one stream's part of a table changes here.
+    /// Change which rows of one stream's part of a table are visible.
     TableSwitch { stream: SourceTabletId, table: TableId, switch: TableSwitch },
-    /// Throw these branches' provisional records away: aborted, or rolled back.
+    /// Discard these branches' provisional records, because they were aborted or rolled back.
     Discard { branches: Vec<BranchId> },
-    /// A stream has left the log. What it had stored and not reported, nobody will decide: throw it away, and take nothing of
-    /// the stream any more.
+    /// A stream has left the log. Discard what it had stored but not reported, which will never be decided, and accept nothing more from the stream.
     Left {
         stream: SourceTabletId,
-        /// What is known of it, and is decided later; sorted.
-        kept: Vec<BranchId>,
+        /// The stream's branches that the log knows and will decide later; sorted.
+        retained: Vec<BranchId>,
     },
-    /// Something of the tables of one's own, which no stream carries.
+    /// An item about local tables, which no stream carries.
     Local(LocalItem),
 }
 
 impl Work {
-    /// The branches that it speaks of.
+    /// Returns the branches that the work refers to.
     #[must_use]
     pub fn branches(&self) -> &[BranchId] {
         match self {
@@ -42,7 +40,7 @@ impl Work {
         }
     }
 
-    /// The streams that carried what it is about.
+    /// Returns the streams that carried the affected data.
     pub(crate) fn streams(&self) -> impl Iterator<Item = SourceTabletId> + '_ {
         let switched = match self {
             Self::TableSwitch { stream, .. } | Self::Left { stream, .. } => Some(*stream),
@@ -52,40 +50,38 @@ impl Work {
     }
 }
 
-/// A change of what readers see of one stream's part of a table.
+/// A change in which rows of one stream's part of a table are visible.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, serde::Serialize, serde::Deserialize)]
 pub enum TableSwitch {
-    /// Nothing yet: a copy with this base is on its way. Cells that its stream leaves out are filled from it.
-    Begun {
-        /// The hybrid time at which its rows stand.
+    /// No change yet: a copy with this base is in progress. Cells that its stream omits are filled from it.
+    Started {
+        /// The hybrid time assigned to the copied rows.
         base: HybridTime,
     },
-    /// From this place and time on, the copied rows at the base and what the stream wrote above it.
-    Shown { base: HybridTime, time: HybridTime },
-    /// From this place and time on, nothing.
+    /// From this position and time on, the copied rows at the base and the stream's later writes are visible.
+    Visible { base: HybridTime, time: HybridTime },
+    /// From this position and time on, nothing is visible.
     Hidden { time: HybridTime },
 }
 
-/// One piece of work and the log position of the decision that asks for it.
+/// A unit of work, and the log position of the decision that created it.
 #[derive(Clone, PartialEq, Eq, Debug, Hash)]
 pub struct Decided {
-    /// Where the decision stands in the log.
+    /// The decision's log position.
     pub position: LogPosition,
     pub work: Work,
 }
 
-/// How far a tablet is.
+/// A tablet's progress.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
 pub struct Applied {
-    /// It has heard the log up to here: reads see it.
-    pub heard: LogPosition,
-    /// It has applied the log up to here durably: a crash does not take it back.
+    /// The position up to which the tablet has received the log, and reads reflect it.
+    pub received: LogPosition,
+    /// The position up to which the tablet has applied the log durably, so that it survives a crash.
     pub applied: LogPosition,
 }
 
-/// What a reader sees: exactly the transactions decided at or below `position` whose hybrid time is at or below `time`.
-/// Fixed before the first tablet is read. `latest` is (a durable log position, [`HybridTime::MAX`]); `safe` is the safe
-/// time and the position of the entry that established it.
+/// What a reader sees: exactly the transactions decided at or before `position` whose hybrid time is at or before `time`. Fixed before the first tablet is read. `latest` is (a durable log position, [`HybridTime::MAX`]); `safe` is the safe time and the position of the entry that established it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
 pub struct ReadPoint {
     pub position: LogPosition,

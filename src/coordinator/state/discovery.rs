@@ -1,17 +1,10 @@
-//! Discovery and the start fence: when is everyone known who is involved in a transaction?
+//! Discovery and the start fence: determining when all branches of a transaction are known.
 //!
-//! At the first COMMIT PREPARED of a transaction every branch of it is prepared already, and so flushed on its server.
-//! A **round** reads the flush position of every server. If the commit had happened before the round began, then every
-//! PREPARE lies at or below the round's position of its server; once every stream has come that far, the branches seen
-//! are all there are. A commit had happened before a round began if its record had been heard by then, or if it lies at
-//! or below its own server's position of an *earlier* round: so a stream that lags is not measured against now.
+//! At a transaction's first COMMIT PREPARED, every branch is already prepared, and therefore flushed on its server. A **round** reads the flush position of every server. If the commit happened before the round started, then every PREPARE is at or before the round's position for its server; once every stream has reached that position, all branches have been seen. A commit is known to precede a round if its record had been received by then, or if it is at or before its own server's position in an *earlier* round. So a lagging stream does not have to catch up with the present first.
 //!
-//! A promoted standby gives the positions anew that it had not received. A round that has read such a position at the old primary
-//! would take later commits for earlier ones, so it is **withdrawn** when another server takes a stream over.
+//! A promoted standby reuses the positions that it had not received. A round that read such a position on the old primary would mistake later commits for earlier ones, so it is **withdrawn** when another server takes over a stream.
 //!
-//! A stream that was just created may send what was prepared before it late, at its COMMIT PREPARED. Therefore nothing
-//! counts before the **start fence** is passed: every stream has passed the position read after the last slot stood,
-//! and everything that was prepared then has ended in its stream.
+//! A newly created stream may send a transaction that was prepared before its creation late, at its COMMIT PREPARED. Therefore nothing is decided before the **start fence** is passed: every stream has passed the position read after the last slot was created, and every transaction that was prepared then has ended in its stream.
 
 use super::OpenFence;
 use crate::coordinator::log::Fence;
@@ -24,11 +17,11 @@ use std::collections::VecDeque;
 /// One reading of every server's flush position that some stream has not reached yet.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Round {
-    /// Commits heard at or below this log position had happened before it began.
+    /// Commits logged at or before this position happened before the round started.
     pub begun_after: LogPosition,
     /// The flush positions, by stream.
     pub positions: Vec<(SourceTabletId, OpId)>,
-    /// Transactions whose branches are all known once it is passed.
+    /// Transactions whose branches are all known once the round is passed.
     pub waiting: Vec<TransactionId>,
 }
 
@@ -37,36 +30,36 @@ impl Round {
         self.positions.iter().find(|(s, _)| *s == stream).map(|(_, at)| *at)
     }
 
-    fn covers(&self, commit: &Unproved) -> bool {
+    fn covers(&self, commit: &UnprovedCommit) -> bool {
         self.position(commit.stream).is_some_and(|flushed| commit.at <= flushed)
     }
 }
 
 /// A first COMMIT PREPARED that no round proves yet.
 #[derive(Clone, Copy, Debug, Hash, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Unproved {
+pub struct UnprovedCommit {
     pub transaction: TransactionId,
     /// The stream that carried it.
     pub stream: SourceTabletId,
-    /// Where it stands there.
+    /// Its position in that stream.
     pub at: OpId,
-    /// The log entry that told of it.
-    pub heard: LogPosition,
+    /// The log entry that recorded it.
+    pub logged_at: LogPosition,
 }
 
 /// Rounds and the commits that wait for them.
 #[derive(Clone, Debug, Hash, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Discovery {
-    /// Rounds that some stream has not passed, oldest first. Positions rise from one to the next.
+    /// Rounds that some stream has not passed, oldest first. Positions increase from one to the next.
     pub rounds: VecDeque<Round>,
-    /// Commits that no round proves yet, in the order in which they were heard.
-    pub unproved: VecDeque<Unproved>,
+    /// Commits that no round proves yet, in order of arrival.
+    pub unproved: VecDeque<UnprovedCommit>,
 }
 
 impl Discovery {
-    /// A first COMMIT PREPARED was heard: it waits for the round after the first one that covers it.
-    pub(crate) fn heard(&mut self, commit: Unproved) {
-        // Positions rise with the rounds, so those that cover the commit are the last ones.
+    /// Adds a first COMMIT PREPARED. It waits for the round after the first one that covers it.
+    pub(crate) fn add_commit(&mut self, commit: UnprovedCommit) {
+        // Positions increase with the rounds, so the rounds that cover the commit form a suffix.
         let covering = self.rounds.partition_point(|round| !round.covers(&commit));
         let proving = if planted(Bug::RoundProvesItself) { covering } else { covering + 1 };
         match self.rounds.get_mut(proving) {
@@ -75,19 +68,19 @@ impl Discovery {
         }
     }
 
-    /// The commit was another transaction's.
-    pub(crate) fn rename(&mut self, from: TransactionId, to: TransactionId) {
+    /// Reassigns a commit that turned out to belong to another transaction.
+    pub(crate) fn reassign(&mut self, from: TransactionId, to: TransactionId) {
         let unproved = self.unproved.iter_mut().map(|commit| &mut commit.transaction);
         let waiting = self.rounds.iter_mut().flat_map(|round| &mut round.waiting);
         unproved.chain(waiting).filter(|id| **id == from).for_each(|id| *id = to);
     }
 
-    /// A round was taken.
-    pub(crate) fn taken(&mut self, begun_after: LogPosition, positions: Vec<(SourceTabletId, OpId)>) {
+    /// Adds a completed round.
+    pub(crate) fn add_round(&mut self, begun_after: LogPosition, positions: Vec<(SourceTabletId, OpId)>) {
         let mut waiting = Vec::new();
         let before = self.rounds.back();
         self.unproved.retain(|commit| {
-            let proved = commit.heard <= begun_after
+            let proved = commit.logged_at <= begun_after
                 || before.is_some_and(|round| round.covers(commit))
                 || planted(Bug::RoundProvesTooMuch);
             if proved {
@@ -96,32 +89,32 @@ impl Discovery {
             !proved
         });
         self.rounds.push_back(Round { begun_after, positions, waiting });
-        self.thin();
+        self.thin_out();
     }
 
-    /// Another server goes on from a stream's `head`: whoever waits for a round that lies beyond needs a new one.
+    /// Withdraws the rounds beyond a stream's `head` when another server continues from there. Their transactions need a new round.
     pub(crate) fn withdraw_beyond(&mut self, stream: SourceTabletId, head: OpId) {
         let beyond = self.rounds.iter().position(|round| round.position(stream).is_some_and(|at| at > head));
         for Round { begun_after, waiting, .. } in
             self.rounds.split_off(beyond.unwrap_or(self.rounds.len())).into_iter().rev()
         {
             for transaction in waiting.into_iter().rev() {
-                // Where it stands is not known any more; it had happened before that round began.
-                self.unproved.push_front(Unproved { transaction, stream, at: OpId::MAX, heard: begun_after });
+                // The commit's position is no longer known, but it happened before that round started.
+                self.unproved.push_front(UnprovedCommit { transaction, stream, at: OpId::MAX, logged_at: begun_after });
             }
         }
     }
 
-    /// Keeps the number of rounds bounded: whoever waits for one that is dropped waits for the next, which proves more.
-    fn thin(&mut self) {
+    /// Bounds the number of rounds. Transactions that wait for a dropped round wait for the next one instead, which proves more.
+    fn thin_out(&mut self) {
         if self.rounds.len() <= ROUNDS_KEPT {
             return;
         }
         let rounds = std::mem::take(&mut self.rounds);
         let last = rounds.len() - 1;
         let mut carried = Vec::new();
-        for (number, mut round) in rounds.into_iter().enumerate() {
-            if number % 2 == 1 && number != last {
+        for (index, mut round) in rounds.into_iter().enumerate() {
+            if index % 2 == 1 && index != last {
                 carried.append(&mut round.waiting);
             } else {
                 round.waiting.append(&mut carried);
@@ -130,8 +123,8 @@ impl Discovery {
         }
     }
 
-    /// Takes out the rounds that every stream has passed, and answers who waited for them.
-    pub(crate) fn passed(&mut self, head: impl Fn(SourceTabletId) -> Option<OpId>) -> Vec<TransactionId> {
+    /// Removes the rounds that every stream has passed, and returns the transactions that waited for them.
+    pub(crate) fn take_passed(&mut self, head: impl Fn(SourceTabletId) -> Option<OpId>) -> Vec<TransactionId> {
         let mut discovered = Vec::new();
         while let Some(round) = self.rounds.front() {
             let mut behind = round.positions.iter().map(|(stream, at)| head(*stream).is_some_and(|head| head < *at));
@@ -146,7 +139,7 @@ impl Discovery {
         discovered
     }
 
-    /// The first stream, by number, that the oldest round waits for.
+    /// Returns the stream with the lowest ID that the oldest round waits for.
     pub(crate) fn laggard(&self, head: impl Fn(SourceTabletId) -> Option<OpId>) -> Option<SourceTabletId> {
         let round = self.rounds.front()?;
         round
@@ -157,23 +150,23 @@ impl Discovery {
     }
 }
 
-/// How far the start is.
+/// The progress of a log's start phase.
 #[derive(Clone, Debug, Default, Hash, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Start {
-    /// Set at first where there is no common clock; waits for every stream's slot, and then for the fence.
+pub enum StartPhase {
+    /// The initial phase if there is no common clock; waits for every stream's slot, and then for the fence.
     Slots,
-    /// Set by the fence; waits until every stream has passed it and everything listed has ended.
+    /// Set by the fence; waits until every stream has passed it and every listed transaction has ended.
     Fenced(OpenFence),
     /// Set when the fence is passed; waits until everything committed by then is decided: the first cut.
     FirstCut {
-        /// The fence: commits from before its list was read need no round.
+        /// The fence. Commits from before its list was read need no round.
         fence: Fence,
         /// How many transactions are not decided.
         undecided: u64,
     },
-    /// Set when the first cut is decided, and at once where there is a common clock. Readers are served.
+    /// Set when the first cut is decided, or immediately if there is a common clock. Readers are served.
     #[default]
-    Over,
+    Complete,
 }
 
 #[cfg(test)]
@@ -187,54 +180,54 @@ mod tests {
         OpId::new(term, 0)
     }
 
-    fn commit(id: u64, stream: SourceTabletId, term: u64, heard: u64) -> Unproved {
-        Unproved { transaction: TransactionId(id), stream, at: at(term), heard: LogPosition(heard) }
+    fn commit(id: u64, stream: SourceTabletId, term: u64, logged_at: u64) -> UnprovedCommit {
+        UnprovedCommit { transaction: TransactionId(id), stream, at: at(term), logged_at: LogPosition(logged_at) }
     }
 
     #[test]
     fn a_lagging_stream_is_not_measured_against_now() {
         let mut discovery = Discovery::default();
-        discovery.taken(LogPosition(1), vec![(A, at(100)), (B, at(10))]);
-        discovery.taken(LogPosition(2), vec![(A, at(200)), (B, at(20))]);
-        discovery.taken(LogPosition(3), vec![(A, at(300)), (B, at(30))]);
-        // B lags: its commit at 5 was before the first round began to be read, so the second one proves it.
-        discovery.heard(commit(1, B, 5, 9));
+        discovery.add_round(LogPosition(1), vec![(A, at(100)), (B, at(10))]);
+        discovery.add_round(LogPosition(2), vec![(A, at(200)), (B, at(20))]);
+        discovery.add_round(LogPosition(3), vec![(A, at(300)), (B, at(30))]);
+        // B lags: its commit at 5 is covered by the first round, so the second one proves it.
+        discovery.add_commit(commit(1, B, 5, 9));
         assert!(discovery.unproved.is_empty());
         let heads = |stream| Some(if stream == A { at(250) } else { at(25) });
-        assert_eq!(discovery.passed(heads), [TransactionId(1)]);
+        assert_eq!(discovery.take_passed(heads), [TransactionId(1)]);
         assert_eq!(discovery.laggard(heads), Some(A));
     }
 
     #[test]
-    fn a_round_that_began_before_the_commit_was_heard_proves_nothing() {
+    fn a_round_that_started_before_the_commit_arrived_proves_nothing() {
         let mut discovery = Discovery::default();
-        discovery.heard(commit(1, A, 50, 9));
-        discovery.taken(LogPosition(8), vec![(A, at(40)), (B, at(10))]);
+        discovery.add_commit(commit(1, A, 50, 9));
+        discovery.add_round(LogPosition(8), vec![(A, at(40)), (B, at(10))]);
         assert_eq!(discovery.unproved.len(), 1);
-        discovery.taken(LogPosition(9), vec![(A, at(60)), (B, at(12))]);
-        assert_eq!(discovery.passed(|_| Some(at(60))), [TransactionId(1)]);
+        discovery.add_round(LogPosition(9), vec![(A, at(60)), (B, at(12))]);
+        assert_eq!(discovery.take_passed(|_| Some(at(60))), [TransactionId(1)]);
     }
 
     #[test]
     fn a_round_of_the_old_primary_proves_no_commit_of_the_new_one() {
         let mut discovery = Discovery::default();
-        discovery.heard(commit(1, B, 5, 1));
-        discovery.taken(LogPosition(1), vec![(A, at(900)), (B, at(10))]);
+        discovery.add_commit(commit(1, B, 5, 1));
+        discovery.add_round(LogPosition(1), vec![(A, at(900)), (B, at(10))]);
         discovery.withdraw_beyond(A, at(100));
-        discovery.taken(LogPosition(2), vec![(A, at(110)), (B, at(10))]);
-        discovery.heard(commit(2, A, 120, 3));
-        assert_eq!(discovery.passed(|stream| Some(at(if stream == A { 900 } else { 10 }))), [TransactionId(1)]);
+        discovery.add_round(LogPosition(2), vec![(A, at(110)), (B, at(10))]);
+        discovery.add_commit(commit(2, A, 120, 3));
+        assert_eq!(discovery.take_passed(|stream| Some(at(if stream == A { 900 } else { 10 }))), [TransactionId(1)]);
         assert_eq!(discovery.unproved, [commit(2, A, 120, 3)]);
     }
 
     #[test]
-    fn thinning_loses_nobody() {
+    fn thinning_loses_no_transaction() {
         let mut discovery = Discovery::default();
         for n in 0..=ROUNDS_KEPT as u64 {
-            discovery.heard(commit(n, A, n, n));
-            discovery.taken(LogPosition(n), vec![(A, at(n))]);
+            discovery.add_commit(commit(n, A, n, n));
+            discovery.add_round(LogPosition(n), vec![(A, at(n))]);
         }
         assert!(discovery.rounds.len() <= ROUNDS_KEPT);
-        assert_eq!(discovery.passed(|_| Some(at(u64::MAX))).len(), ROUNDS_KEPT + 1);
+        assert_eq!(discovery.take_passed(|_| Some(at(u64::MAX))).len(), ROUNDS_KEPT + 1);
     }
 }

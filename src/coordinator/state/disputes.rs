@@ -1,12 +1,11 @@
-//! Transactions of a CDC service whose records contradict each other, and the ways on.
+//! Transactions of a CDC service whose records contradict each other, and the remedies.
 //!
-//! The stream stops before the record that cannot be true, and the log keeps a **dispute**. Then
+//! The stream stops before the inconsistent record, and the log stores a **dispute**. Then either
 //!
-//! - the service corrects the Commit record: in its place, or by a later one that the stream's puller looks for;
-//! - or an operator **gives the transaction up**: it is aborted, and the replica lacks it until the next generation.
+//! - the service corrects the Commit record, in place or with a later one that the stream's puller looks for;
+//! - or an operator **skips the transaction**: it is aborted, and the replica lacks it until the next generation.
 //!
-//! Write records cannot be corrected in their place. The replica tablets stored them before the report was refused, and pass
-//! over those positions when they come again.
+//! Write records cannot be corrected in place. The replica tablets stored them before the report was rejected, and skip those positions when they arrive again.
 
 use super::{Missing, State, Transaction};
 use crate::coordinator::log::{CommitOrder, Dispute, Fact, Report};
@@ -17,11 +16,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Debug, Default, Hash, PartialEq, Serialize, Deserialize)]
 pub struct Disputes {
-    /// Until their streams have passed them.
+    /// Disputes whose streams have not yet passed the rejected record.
     open: Vec<Dispute>,
-    given_up: BTreeSet<SourceTransactionId>,
-    /// Commit records at or below safe time, which were taken for repetitions. Writes never come twice, so one that follows shows
-    /// that the source's clock went back.
+    skipped: BTreeSet<SourceTransactionId>,
+    /// Commit records at or before safe time, which were treated as repeats. Writes never arrive twice, so a write that follows such a record proves that the source's clock went backwards.
     repeated: BTreeMap<SourceTransactionId, HybridTime>,
 }
 
@@ -34,17 +32,17 @@ impl Disputes {
         self.all().find(|dispute| dispute.stream == stream && dispute.transaction == *transaction)
     }
 
-    /// What the replica lacks.
+    /// Returns the skipped transactions, which the replica lacks.
     #[must_use]
-    pub fn given_up(&self) -> &BTreeSet<SourceTransactionId> {
-        &self.given_up
+    pub fn skipped(&self) -> &BTreeSet<SourceTransactionId> {
+        &self.skipped
     }
 
-    pub(super) fn is_void(&self, fact: &Fact) -> bool {
-        !self.given_up.is_empty() && fact.subject().is_some_and(|(transaction, _)| self.given_up.contains(transaction))
+    pub(super) fn is_skipped(&self, fact: &Fact) -> bool {
+        !self.skipped.is_empty() && fact.subject().is_some_and(|(transaction, _)| self.skipped.contains(transaction))
     }
 
-    pub(super) fn repeats(&mut self, transaction: &SourceTransactionId, time: HybridTime) {
+    pub(super) fn record_repeat(&mut self, transaction: &SourceTransactionId, time: HybridTime) {
         if self.repeated.len() >= REPEATED_COMMITS_MAX {
             self.repeated.pop_first();
         }
@@ -59,18 +57,18 @@ impl Disputes {
         self.open.push(dispute.clone());
     }
 
-    pub(super) fn give_up(&mut self, transaction: &SourceTransactionId) {
+    pub(super) fn skip(&mut self, transaction: &SourceTransactionId) {
         self.open.retain(|dispute| dispute.transaction != *transaction);
-        self.given_up.insert(transaction.clone());
+        self.skipped.insert(transaction.clone());
     }
 
-    pub(super) fn pass(&mut self, stream: SourceTabletId, checkpoint: OpId) {
+    pub(super) fn close_passed(&mut self, stream: SourceTabletId, checkpoint: OpId) {
         self.open.retain(|dispute| dispute.stream != stream || dispute.at > checkpoint);
     }
 }
 
 impl State {
-    /// What is disputed if this fact of the report is refused.
+    /// Returns the dispute that results from rejecting this fact of the report.
     pub(super) fn dispute(&self, report: &Report, refused: &Fact) -> Option<Dispute> {
         let (transaction, at) = refused.subject().filter(|_| self.commit_order == CommitOrder::CommonClock)?;
         let mut carried = self.known(transaction).map(|known| known.carried_by(report.stream)).unwrap_or_default();
@@ -86,7 +84,7 @@ impl State {
         Some(Dispute { stream: report.stream, transaction: transaction.clone(), at, stored })
     }
 
-    /// The oldest undecided transaction, if it waits for a stream whose SafeTime says that nothing more of it will come.
+    /// Returns the oldest undecided transaction, if it waits for a stream whose SafeTime promises that nothing more of it will arrive.
     #[must_use]
     pub fn overdue(&self) -> Option<(&Transaction, SourceTabletId)> {
         let (time, id) = self.undecided.first().filter(|_| self.commit_order == CommitOrder::CommonClock)?;

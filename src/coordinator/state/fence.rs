@@ -1,6 +1,6 @@
-//! Start fences: `discovery` has the argument.
+//! Start fences. `discovery` explains why they are needed.
 
-use super::{Joining, Start, State, StreamRecord};
+use super::{Joining, StartPhase, State, StreamRecord};
 use crate::coordinator::log::{CopyState, Fence};
 use crate::planted::{Bug, planted};
 use crate::record::{OpId, SourceTabletId, SourceTransactionId};
@@ -10,17 +10,17 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Hash, PartialEq, Eq, Serialize, Deserialize)]
 struct Outstanding {
     stream: SourceTabletId,
-    /// Its transaction, as the stream names it.
+    /// Its transaction, by the ID that the stream uses.
     transaction: SourceTransactionId,
-    /// Set when it is gone from the server: resolved once the stream has passed this position.
-    gone_at: Option<OpId>,
+    /// Set when it is no longer prepared on the server: it is resolved once the stream has passed this position.
+    resolved_at: Option<OpId>,
 }
 
-/// A fence that is not passed.
+/// A fence that has not been passed yet.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenFence {
     fence: Fence,
-    /// What has not ended of what was prepared.
+    /// The prepared branches that have not ended.
     outstanding: Vec<Outstanding>,
 }
 
@@ -29,7 +29,7 @@ impl OpenFence {
         let outstanding = fence.prepared.iter().map(|(stream, transaction)| Outstanding {
             stream: *stream,
             transaction: transaction.clone(),
-            gone_at: None,
+            resolved_at: None,
         });
         Self { outstanding: outstanding.collect(), fence: fence.clone() }
     }
@@ -38,30 +38,30 @@ impl OpenFence {
         &self.fence
     }
 
-    /// These are gone from the stream's server.
-    pub(super) fn resolve_passed(&mut self, stream: SourceTabletId, gone: &[SourceTransactionId], position: OpId) {
-        let gone = |one: &&mut Outstanding| one.stream == stream && gone.contains(&one.transaction);
-        self.outstanding.iter_mut().filter(gone).for_each(|one| one.gone_at = Some(position));
+    /// Records that these transactions are no longer prepared on the stream's server.
+    pub(super) fn resolve_at(&mut self, stream: SourceTabletId, finished: &[SourceTransactionId], position: OpId) {
+        let is_finished = |one: &&mut Outstanding| one.stream == stream && finished.contains(&one.transaction);
+        self.outstanding.iter_mut().filter(is_finished).for_each(|one| one.resolved_at = Some(position));
     }
 
-    /// A branch has ended in its stream.
+    /// Records that a branch has ended in its stream.
     pub(super) fn resolve(&mut self, stream: SourceTabletId, source: &SourceTransactionId, at: OpId) {
-        // What ended at or below `before` had ended before the list was read: another use of the id.
+        // A branch that ended at or before `before` had ended before the list was read, so it is another use of the ID.
         if at > self.fence.before_of(stream)
-            && let Some(place) = self.outstanding.iter().position(|o| o.stream == stream && o.transaction == *source)
+            && let Some(index) = self.outstanding.iter().position(|o| o.stream == stream && o.transaction == *source)
         {
-            self.outstanding.remove(place);
+            self.outstanding.remove(index);
         }
     }
 
-    /// The stream ends nothing any more.
+    /// Stops waiting for the branches of a stream that has left.
     pub(super) fn leave(&mut self, stream: SourceTabletId) {
         self.outstanding.retain(|o| o.stream != stream);
     }
 
-    /// Whether every stream has come as far as the fence, and what was prepared has ended, unless the bug is planted.
+    /// Whether every stream has reached the fence and every prepared branch has ended. The planted bug skips the second condition.
     pub(super) fn is_passed(&mut self, head: impl Fn(SourceTabletId) -> OpId, without_prepared: Bug) -> bool {
-        self.outstanding.retain(|o| o.gone_at.is_none_or(|gone| head(o.stream) < gone));
+        self.outstanding.retain(|o| o.resolved_at.is_none_or(|position| head(o.stream) < position));
         (self.outstanding.is_empty() || planted(without_prepared))
             && self.fence.positions.iter().all(|(stream, at)| head(*stream) >= *at)
     }
@@ -70,14 +70,14 @@ impl OpenFence {
         self.fence.positions.iter().any(|(of, at)| *of == stream && head < *at)
     }
 
-    /// Whether it is not passed because of this stream, as far as is known.
+    /// Whether the fence is known to be waiting for this stream.
     pub(crate) fn needs(&self, stream: SourceTabletId, head: OpId) -> bool {
         self.is_ahead_of(stream, head) || self.outstanding.iter().any(|o| o.stream == stream)
     }
 
-    /// Whether it may be passed once this stream is known to have come further than here.
+    /// Whether the fence waits for this stream to advance beyond `head`.
     pub(crate) fn waits_for_head(&self, stream: SourceTabletId, head: OpId) -> bool {
-        self.is_ahead_of(stream, head) || self.outstanding.iter().any(|o| o.stream == stream && o.gone_at.is_some())
+        self.is_ahead_of(stream, head) || self.outstanding.iter().any(|o| o.stream == stream && o.resolved_at.is_some())
     }
 
     fn first_behind(&self, state: &State) -> Option<SourceTabletId> {
@@ -85,35 +85,34 @@ impl OpenFence {
         self.fence.positions.iter().find(is_behind).map(|(stream, _)| *stream)
     }
 
-    /// A stream that has not passed it, or that has not ended what was prepared.
+    /// Returns a stream that has not passed the fence, or has a prepared branch that has not ended.
     pub(super) fn laggard(&self, state: &State) -> Option<SourceTabletId> {
         self.first_behind(state).or(self.outstanding.first().map(|o| o.stream))
     }
 
-    /// A stream that has to come further.
+    /// Returns a stream whose position must advance.
     fn lagging_stream(&self, state: &State) -> Option<SourceTabletId> {
-        let gone = self.outstanding.iter().find(|o| o.gone_at.is_some());
-        self.first_behind(state).or(gone.map(|o| o.stream))
+        let finished = self.outstanding.iter().find(|o| o.resolved_at.is_some());
+        self.first_behind(state).or(finished.map(|o| o.stream))
     }
 }
 
 impl State {
-    /// The fences that are not passed: that of the start, and those of streams on their way in.
+    /// Returns the fences that have not been passed: that of the start phase, and those of joining streams.
     fn open_fences(&self) -> impl Iterator<Item = &OpenFence> {
-        let start = if let Start::Fenced(fence) = &self.start { Some(fence) } else { None };
+        let start = if let StartPhase::Fenced(fence) = &self.start { Some(fence) } else { None };
         start.into_iter().chain(self.streams.iter().filter_map(StreamRecord::open_fence))
     }
 
     pub(super) fn open_fences_mut(&mut self) -> impl Iterator<Item = &mut OpenFence> {
-        let start = if let Start::Fenced(fence) = &mut self.start { Some(fence) } else { None };
+        let start = if let StartPhase::Fenced(fence) = &mut self.start { Some(fence) } else { None };
         start.into_iter().chain(self.streams.iter_mut().filter_map(|record| match &mut record.joining {
             Some(Joining::Fenced(fence)) => Some(fence),
             _ => None,
         }))
     }
 
-    /// The highest position of a stream's server that something here relies on: its head, a copy's snapshot, an open fence. A server
-    /// that has not come as far gives these positions to other commits. Rounds do not count: they can be withdrawn.
+    /// Returns the highest position of a stream's server that the state relies on: its head, a copy's snapshot, or an open fence. A server that has not reached it would reuse these positions for other commits. Rounds are excluded, because they can be withdrawn.
     #[must_use]
     pub fn relied_on(&self, record: &StreamRecord) -> OpId {
         let copies = record.copies.iter().filter_map(|copy| match copy.state {
@@ -124,16 +123,16 @@ impl State {
         copies.chain(fences).fold(record.head, OpId::max)
     }
 
-    /// What a fence of one stream waits for, as far as it is not known to be gone.
+    /// Returns one stream's transactions that a fence waits for and that may still be prepared.
     pub(crate) fn still_prepared(&self) -> Option<(SourceTabletId, Vec<SourceTransactionId>)> {
-        let left = || self.open_fences().flat_map(|fence| &fence.outstanding).filter(|o| o.gone_at.is_none());
-        let stream = left().next()?.stream;
-        Some((stream, left().filter(|o| o.stream == stream).map(|o| o.transaction.clone()).collect()))
+        let remaining = || self.open_fences().flat_map(|fence| &fence.outstanding).filter(|o| o.resolved_at.is_none());
+        let stream = remaining().next()?.stream;
+        Some((stream, remaining().filter(|o| o.stream == stream).map(|o| o.transaction.clone()).collect()))
     }
 
-    /// The stream that has to come further before anything moves: the fence's or the oldest round's, or a copy's.
+    /// Returns the stream that must advance before a fence, the oldest round or a copy can make progress.
     pub(crate) fn lagging_stream(&self) -> Option<SourceTabletId> {
-        if let Start::Fenced(fence) = &self.start {
+        if let StartPhase::Fenced(fence) = &self.start {
             return fence.lagging_stream(self);
         }
         let joining = self.streams.iter().find_map(|record| record.open_fence()?.lagging_stream(self));

@@ -1,8 +1,7 @@
-//! The gate: what a transaction still lacks before it may be decided. The one place that says "not yet", asked by the
-//! machine before it decides and by `explain` when somebody wants to know why.
+//! The commit gate: what a transaction still lacks before it may be decided. This is the only place that makes that check; the machine calls it before deciding, and `explain` calls it to report why a transaction waits.
 
 use super::counts::{Counts, Tally};
-use super::{Branch, Place, Start, State, Transaction};
+use super::{Branch, CutEvent, StartPhase, State, Transaction};
 use crate::coordinator::log::CommitOrder;
 use crate::planted::{Bug, planted};
 use crate::record::{BranchId, HybridTime, OpId, SourceTabletId, TransactionId};
@@ -10,29 +9,28 @@ use crate::record::{BranchId, HybridTime, OpId, SourceTabletId, TransactionId};
 /// What a transaction lacks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Missing {
-    /// Its Commit record. The stream is one that still sends writes, else the one expected to carry it, where that is known.
+    /// Its Commit record. The stream is one that is still sending writes, or else the one expected to carry the record, if known.
     Commit(Option<SourceTabletId>),
     /// An involved source tablet's Applying record (rule "gate").
     Applying(SourceTabletId),
     /// Nothing is offered to readers before the start fence is passed; the stream is one that has not passed it.
     StartFence(Option<SourceTabletId>),
-    /// Whether the branches seen are all there are; the stream is the one that has not come far enough, or none while no
-    /// round was taken.
+    /// Proof that all branches have been seen. The stream is the one that has not advanced far enough, or `None` until a round is taken.
     Discovery(Option<SourceTabletId>),
-    /// An earlier use of the same id has not ended in this stream.
+    /// An earlier use of the same ID has not ended in this stream.
     GidInUse(SourceTabletId),
-    /// Its place lies beyond the consistent cut: in this stream something stands before it.
+    /// It is beyond the consistent cut: something precedes it in this stream.
     Cut(SourceTabletId, Option<TransactionId>),
     /// An undecided transaction wrote one of its keys before it (`release = "atomic"`).
     EarlierWrite(TransactionId),
-    /// It is a part of a marked transaction that lacks another.
+    /// It is a part of a marked transaction that lacks another part.
     Part,
     /// It is decided together with this other part.
     OtherPart(TransactionId),
 }
 
 impl Missing {
-    /// The stream that it waits for, where that is known.
+    /// Returns the stream that the transaction waits for, if known.
     #[must_use]
     pub fn stream(self) -> Option<SourceTabletId> {
         match self {
@@ -43,16 +41,16 @@ impl Missing {
     }
 }
 
-/// The position after this one.
+/// Returns the position after this one.
 fn next(at: OpId) -> OpId {
     OpId::new(at.term, at.index.saturating_add(1))
 }
 
 impl State {
-    /// What the transaction lacks, or `None` if it may be decided.
+    /// Returns what the transaction lacks, or `None` if it may be decided.
     #[must_use]
     pub fn missing(&self, transaction: &Transaction) -> Option<Missing> {
-        self.missing_of_its_own(transaction).or_else(|| match self.commit_order {
+        self.missing_except_decisions(transaction).or_else(|| match self.commit_order {
             CommitOrder::CommonClock => None,
             CommitOrder::Ordered => self.outside_cut(transaction),
             CommitOrder::Atomic => self
@@ -62,23 +60,23 @@ impl State {
         })
     }
 
-    /// What it lacks beside the decisions on others.
-    pub(crate) fn missing_of_its_own(&self, transaction: &Transaction) -> Option<Missing> {
+    /// Returns what the transaction lacks, apart from decisions on other transactions.
+    pub(crate) fn missing_except_decisions(&self, transaction: &Transaction) -> Option<Missing> {
         let Some(commit) = &transaction.commit else {
-            let silent = transaction.branches.iter().find(|b| !b.applying && !b.bystander).map(|b| b.stream);
+            let incomplete = transaction.branches.iter().find(|b| !b.applying && !b.bystander).map(|b| b.stream);
             return Some(Missing::Commit(
-                silent.or(transaction.carrier()).or(transaction.branches.first().map(|b| b.stream)),
+                incomplete.or(transaction.carrier()).or(transaction.branches.first().map(|b| b.stream)),
             ));
         };
         if let Some(listed) = &commit.listed {
             let counts = Counts::of(self, transaction);
-            let mut lacking = listed.iter().filter(|involved| counts.tally(involved, listed) != Tally::Right);
+            let mut lacking = listed.iter().filter(|involved| counts.tally(involved, listed) != Tally::Match);
             return match lacking.nth(usize::from(planted(Bug::GateWithoutOne))) {
-                Some(involved) => Some(Missing::Applying(counts.who_lacks(involved.stream))),
-                None => self.before_filling(transaction, commit.time),
+                Some(involved) => Some(Missing::Applying(counts.awaited_stream(involved.stream))),
+                None => self.missing_for_fill(transaction, commit.time),
             };
         }
-        if matches!(self.start, Start::Slots | Start::Fenced(_)) {
+        if matches!(self.start, StartPhase::Slots | StartPhase::Fenced(_)) {
             return Some(Missing::StartFence(self.fence_laggard()));
         }
         if !commit.discovered && !planted(Bug::NoDiscovery) {
@@ -94,8 +92,7 @@ impl State {
         self.markers.lacks_parts(transaction.id).then_some(Missing::Part)
     }
 
-    /// With a common clock and without a Created record, any stream may carry a Commit record. If that is all that the
-    /// transaction is known to lack: the stream that is farthest behind.
+    /// With a common clock and without a Created record, any stream may carry the Commit record. If that record is all that the transaction is known to lack, returns the stream that lags the most.
     pub(crate) fn commit_laggard(&self, transaction: &Transaction) -> Option<SourceTabletId> {
         let unannounced = self.commit_order == CommitOrder::CommonClock
             && transaction.commit.is_none()
@@ -104,9 +101,8 @@ impl State {
         streams.min_by_key(|record| record.safe_time).map(|record| record.stream)
     }
 
-    /// With a common clock, unchanged columns are filled when a transaction is applied. So all that committed earlier is decided
-    /// first, and the copy is there.
-    fn before_filling(&self, transaction: &Transaction, time: HybridTime) -> Option<Missing> {
+    /// With a common clock, unchanged columns are filled in when a transaction is applied. So everything that committed earlier must be decided first, and the copy must be complete.
+    fn missing_for_fill(&self, transaction: &Transaction, time: HybridTime) -> Option<Missing> {
         let stream = transaction.filling_stream()?;
         if let Some((_, first)) = self.undecided.first().filter(|(first, _)| *first < time) {
             return Some(Missing::Cut(stream, Some(*first)));
@@ -117,19 +113,19 @@ impl State {
     }
 
     fn outside_cut(&self, transaction: &Transaction) -> Option<Missing> {
-        if let Some(branch) = transaction.branches.iter().find(|b| !b.inside && !planted(Bug::CutWithoutPrepares)) {
-            return Some(self.cut_held_in(branch.stream));
+        if let Some(branch) = transaction.branches.iter().find(|b| !b.inside_cut && !planted(Bug::CutWithoutPrepares)) {
+            return Some(self.cut_blocked_in(branch.stream));
         }
-        if self.at_cut(transaction) {
+        if self.is_at_cut(transaction) {
             return None;
         }
-        transaction.branches.iter().find(|b| b.ended).map(|b| self.cut_held_in(b.stream))
+        transaction.branches.iter().find(|b| b.ended).map(|b| self.cut_blocked_in(b.stream))
     }
 
-    fn cut_held_in(&self, stream: SourceTabletId) -> Missing {
-        let first = self.stream(stream).and_then(|record| record.places.front()).and_then(|place| match place {
-            Place::Commit { transaction } => Some(*transaction),
-            Place::Prepare { .. } => None,
+    fn cut_blocked_in(&self, stream: SourceTabletId) -> Missing {
+        let first = self.stream(stream).and_then(|record| record.cut_queue.front()).and_then(|event| match event {
+            CutEvent::Commit { transaction } => Some(*transaction),
+            CutEvent::Prepare { .. } => None,
         });
         Missing::Cut(stream, first)
     }
@@ -142,34 +138,31 @@ impl State {
         transaction.branches.iter().find_map(first)
     }
 
-    /// The undecided transactions that one entry of a branch's [`Branch::after`] makes it wait for, in stream order.
+    /// Returns the undecided transactions that a branch waits for because of one entry of its [`Branch::after`], in stream order.
     pub(crate) fn writers(&self, after: BranchId, branch: &Branch) -> impl DoubleEndedIterator<Item = TransactionId> {
         let every = after == BranchId::every_earlier(branch.stream);
         let end = if every { branch.id() } else { BranchId { opened: next(after.opened), ..after } };
         self.by_branch
             .range(after..end)
-            .filter(|(other, id)| self.stands_before(**id, **other, branch))
+            .filter(|(other, id)| self.precedes(**id, **other, branch))
             .map(|(_, id)| *id)
     }
 
-    /// Whether a branch that may have written one of the keys of another did so before it: its locks kept every other
-    /// writer out until it ended. One that had not ended when the other opened wrote other keys, whatever its tablets
-    /// could tell; waiting for it, too, two transactions might wait for each other. None stands before a branch that was
-    /// prepared before the slot stood: that one has held its locks since, and only opens where it ends.
-    fn stands_before(&self, id: TransactionId, earlier: BranchId, branch: &Branch) -> bool {
-        if branch.inside {
+    /// Whether a branch that may have written one of another branch's keys did so first. Its locks blocked every other writer until it ended, so a branch that had not ended when the other opened wrote different keys, whatever its tablets reported; waiting for it could deadlock two transactions. Nothing precedes a branch that was prepared before the slot existed: it has held its locks since then, although it only opens in the stream where it ends.
+    fn precedes(&self, id: TransactionId, earlier: BranchId, branch: &Branch) -> bool {
+        if branch.inside_cut {
             return false;
         }
         let found = self.transactions.get(id).filter(|t| t.branch(branch.stream, branch.opened).is_none());
         let earlier = found.and_then(|t| t.branch(earlier.stream, earlier.opened));
-        earlier.is_some_and(|earlier| earlier.ended && earlier.mentioned < branch.opened)
+        earlier.is_some_and(|earlier| earlier.ended && earlier.last_position < branch.opened)
     }
 
     fn fence_laggard(&self) -> Option<SourceTabletId> {
         match &self.start {
-            Start::Slots => self.streams.iter().find(|r| !r.left && r.slot.is_none()).map(|r| r.stream),
-            Start::Fenced(fence) => fence.laggard(self),
-            Start::FirstCut { .. } | Start::Over => None,
+            StartPhase::Slots => self.streams.iter().find(|r| !r.left && r.slot.is_none()).map(|r| r.stream),
+            StartPhase::Fenced(fence) => fence.laggard(self),
+            StartPhase::FirstCut { .. } | StartPhase::Complete => None,
         }
     }
 }

@@ -1,23 +1,17 @@
-//! Copies of a source with a common clock: all tablets at one time of the source's.
+//! Copies of a source with a common clock: all tablets are copied as of one source time.
 //!
-//! **Joining.** Any stream may carry another's Commit record, so no stream can begin in the middle by itself. All begin together,
-//! as a **generation**:
+//! **Joining.** Any stream may carry another's Commit record, so no stream can start in the middle on its own. All start together, as a **generation**:
 //!
-//! 1. Every stream subscribes, and hears a time above which its log is whole. Nothing is pulled yet.
-//! 2. The copy's time is named: the largest of these, and not below safe time.
-//! 3. Every stream copies its rows of that time, and is pulled meanwhile. What committed until then is in the copy, and its records
-//!    are discarded. What committed later is decided as ever, and lies above the copied rows.
-//! 4. When all rows are durable, and every stream's SafeTime has reached the copy's time, one entry shows the copy and hides what
-//!    the generation before brought. The streams then vouch for all that is in the copy, should the source fail over.
+//! 1. Every stream subscribes, and receives a time after which its log is complete. Nothing is pulled yet.
+//! 2. The copy's time is chosen: the largest of these times, and not before safe time.
+//! 3. Every stream copies its rows as of that time, and is pulled concurrently. Transactions that committed up to then are in the copy, and their records are discarded. Later ones are decided as usual, and apply on top of the copied rows.
+//! 4. When all rows are durable, and every stream's SafeTime has reached the copy's time, one entry makes the copy visible and hides the previous generation's rows. The streams then vouch for everything in the copy, should the source fail over.
 //!
-//! Until then readers stay where the generation before has ended. The times between the two cannot be read.
+//! Until then, readers stay at the end of the previous generation. Times between the two generations cannot be read.
 //!
-//! **One table** is copied again at safe time, while everything else goes on. Every stream of the generation switches to the copy,
-//! also one whose tablet was split: its older rows are among its children's, and what it wrote later still counts.
+//! **One table** is recopied as of safe time, while replication continues. Every stream of the generation switches to the copy, including one whose tablet was split: its older rows are among its children's, and its later writes remain valid.
 //!
-//! **Another history.** A stream that lagged may go on after a failover that lost what other streams have brought. Its SafeTime would
-//! then show their transactions without those that they build on. So safe time waits until a later puller of every other stream has
-//! confirmed that nothing of its own is lost.
+//! **Another history.** A lagging stream may continue after a failover that lost what other streams have already delivered. Its SafeTime would then make their transactions visible without those that they depend on. So safe time waits until a later puller of every other stream has confirmed that none of its data is lost.
 
 use super::{State, StreamRecord, TableSwitch};
 use crate::coordinator::log::{CdcItem, CopyState};
@@ -25,41 +19,41 @@ use crate::record::{Epoch, HybridTime, LogPosition, OpId, SourceTabletId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The streams that began together, and those that they were split into.
+/// The streams that started together, and those that they were split into.
 #[derive(Clone, Debug, Default, Hash, PartialEq, Serialize, Deserialize)]
 pub struct Generation {
-    /// Streams below this number belong to generations before.
+    /// Streams with a lower ID belong to earlier generations.
     pub(crate) first: SourceTabletId,
-    /// What committed at or below this time came by a copy; `MIN` where the streams carry everything.
+    /// Transactions that committed at or before this time are contained in a copy; `MIN` if the streams carry everything.
     pub(crate) copied_at: HybridTime,
-    /// While it is not shown.
+    /// Set until the generation is visible.
     pub(crate) joining: Option<JoiningGeneration>,
-    /// The copy on its way.
+    /// The copy in progress.
     pub(crate) copy: Option<SourceCopy>,
-    /// The last entry of the generation that readers saw before it.
-    pub(crate) begun_at: LogPosition,
-    /// The entry that showed it.
-    pub(crate) shown_at: LogPosition,
-    /// Times between generations, without both ends.
+    /// The last entry of the previously visible generation.
+    pub(crate) started_at: LogPosition,
+    /// The entry that made this generation visible.
+    pub(crate) visible_at: LogPosition,
+    /// The time ranges between generations, excluding both ends.
     gaps: Vec<(HybridTime, HybridTime)>,
-    /// Readers of the generation before would miss a write.
+    /// Whether readers of the previous generation would miss a write.
     pub(crate) is_write_lost: bool,
-    /// Streams that are to confirm their history, each with the last puller whose word does not count.
+    /// Streams that must confirm their history, each with the last puller epoch whose confirmation does not count.
     pub(crate) doubted: BTreeMap<SourceTabletId, Epoch>,
 }
 
 #[derive(Clone, Copy, Debug, Hash, PartialEq, Serialize, Deserialize)]
 pub(crate) struct JoiningGeneration {
-    /// Above this time every stream is whole that has subscribed.
+    /// Every stream that has subscribed is complete after this time.
     pub(crate) since: HybridTime,
-    /// The first stream of the generation that readers see.
-    shown: SourceTabletId,
+    /// The first stream of the generation that is still visible.
+    first_visible: SourceTabletId,
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Serialize, Deserialize)]
 pub(crate) struct SourceCopy {
     pub(crate) time: HybridTime,
-    /// None while a generation joins: then it has all.
+    /// Empty while a generation is joining, in which case all tables are copied.
     pub(crate) tables: Vec<String>,
     listed: BTreeSet<SourceTabletId>,
 }
@@ -70,28 +64,28 @@ impl Generation {
         self.joining.is_some()
     }
 
-    /// The ends of the gap between two generations in which this time lies.
+    /// Returns the bounds of the gap between two generations that contains this time, if any.
     #[must_use]
     pub fn gap_around(&self, time: HybridTime) -> Option<(HybridTime, HybridTime)> {
         self.gaps.iter().copied().find(|(from, until)| *from < time && time < *until)
     }
 
-    /// The time of the copy that the stream has not finished.
+    /// Returns the time of the copy that the stream has not finished, if any.
     pub(crate) fn to_copy(&self, record: &StreamRecord) -> Option<HybridTime> {
         let copy = self.copy.as_ref().filter(|_| !record.left)?;
-        let runs = record.copies.iter().any(|part| matches!(part.state, CopyState::Running { .. }));
-        (runs || !copy.listed.contains(&record.stream)).then_some(copy.time)
+        let is_running = record.copies.iter().any(|part| matches!(part.state, CopyState::Running { .. }));
+        (is_running || !copy.listed.contains(&record.stream)).then_some(copy.time)
     }
 }
 
 impl State {
-    /// Whether the stream's records count: it belongs to this generation, and is read or was read to its end.
+    /// Whether the stream's records are accepted: it belongs to this generation, and is being read or was read to its end.
     pub(crate) fn is_current(&self, record: &StreamRecord) -> bool {
         let is_retired = record.left && record.checkpoint == OpId::ZERO;
-        record.stream >= self.generation.first && !record.is_gone() && !is_retired
+        record.stream >= self.generation.first && !record.is_removed() && !is_retired
     }
 
-    /// The streams that records may name. Of two with one name the later one counts.
+    /// Returns the streams that records may refer to. If two have the same name, the later one applies.
     #[must_use]
     pub fn current_streams(&self) -> Vec<(String, SourceTabletId)> {
         let current = self.streams.iter().filter(|record| self.is_current(record));
@@ -99,13 +93,13 @@ impl State {
     }
 
     /// Whether the stream may still carry the rest of transactions that are in the copy.
-    pub(super) fn is_below_copy(&self, stream: SourceTabletId) -> bool {
+    pub(super) fn is_before_copy(&self, stream: SourceTabletId) -> bool {
         self.stream(stream).is_some_and(|record| record.safe_time < self.generation.copied_at)
     }
 
-    pub(super) fn fold_cdc(&mut self, item: &CdcItem) {
+    pub(super) fn apply_cdc(&mut self, item: &CdcItem) {
         match item {
-            CdcItem::GenerationBegun { first } => self.fold_generation_begun(*first),
+            CdcItem::GenerationBegun { first } => self.apply_generation_started(*first),
             CdcItem::Subscribed { since } => {
                 if let Some(joining) = &mut self.generation.joining {
                     joining.since = joining.since.max(*since);
@@ -123,21 +117,21 @@ impl State {
                     copy.listed.insert(*stream);
                 }
             }
-            CdcItem::CopyShown { time } => self.fold_source_copy_shown(*time),
+            CdcItem::CopyShown { time } => self.apply_source_copy_visible(*time),
             CdcItem::Columns { table, source_version, version } => {
                 self.tables.source_versions.insert(*table, (*source_version, *version));
-                self.tables.spoken(*table, *version, true);
-                self.agenda.reshaped(*table);
+                self.tables.observe_version(*table, *version, true);
+                self.agenda.schema_changed(*table);
             }
             CdcItem::WriteLost => self.generation.is_write_lost = true,
             CdcItem::Adopted { name, adoption } => _ = self.adopted.insert(name.clone(), adoption.clone()),
-            CdcItem::Retired { stream, successors } => self.fold_split(*stream, successors),
+            CdcItem::Retired { stream, successors } => self.apply_split(*stream, successors),
             CdcItem::Doubted { streams } => self.doubt(streams),
             CdcItem::Confirmed { stream } => _ = self.generation.doubted.remove(stream),
             CdcItem::Disputed(dispute) => self.disputes.open(dispute),
             CdcItem::GivenUp { transaction } => {
-                self.disputes.give_up(transaction);
-                self.doom_named(transaction);
+                self.disputes.skip(transaction);
+                self.doom_by_source(transaction);
             }
         }
     }
@@ -152,49 +146,49 @@ impl State {
         }
     }
 
-    fn fold_generation_begun(&mut self, first: SourceTabletId) {
+    fn apply_generation_started(&mut self, first: SourceTabletId) {
         let before = std::mem::replace(&mut self.generation.first, first);
         if !self.generation.is_joining() {
-            // A safe time before the first generation is that of a log without a source: it has none of this one's rows.
+            // A safe time before the first generation comes from a log without a source, so reads at it would lack this source's rows.
             let lacks_rows = first == SourceTabletId(0) && self.safe.is_some();
-            (self.generation.begun_at, self.generation.is_write_lost) = (self.position, lacks_rows);
+            (self.generation.started_at, self.generation.is_write_lost) = (self.position, lacks_rows);
         }
-        let shown = self.generation.joining.map_or(before, |joining| joining.shown);
-        self.generation.joining = Some(JoiningGeneration { since: HybridTime::MIN, shown });
+        let first_visible = self.generation.joining.map_or(before, |joining| joining.first_visible);
+        self.generation.joining = Some(JoiningGeneration { since: HybridTime::MIN, first_visible });
         self.generation.copy = None;
-        // The service may be a new one, which counts from the start.
+        // The service may be a new one, whose version numbers start from the beginning.
         self.tables.source_versions.clear();
         self.generation.doubted.clear();
         self.disputes = super::Disputes::default();
-        // The new streams may carry the same transactions again, so all must go.
+        // The new streams may carry the same transactions again, so all existing ones must be removed.
         self.above_safe.clear();
-        let mut held: Vec<_> = self.transactions.iter().map(|transaction| transaction.id).collect();
-        held.sort_unstable();
-        held.into_iter().for_each(|id| self.doom(id));
-        (before.0..first.0).for_each(|stream| self.fold_left(SourceTabletId(stream)));
+        let mut ids: Vec<_> = self.transactions.iter().map(|transaction| transaction.id).collect();
+        ids.sort_unstable();
+        ids.into_iter().for_each(|id| self.doom(id));
+        (before.0..first.0).for_each(|stream| self.apply_left(SourceTabletId(stream)));
     }
 
-    fn fold_source_copy_shown(&mut self, time: HybridTime) {
+    fn apply_source_copy_visible(&mut self, time: HybridTime) {
         let Some(SourceCopy { time: base, tables, .. }) = self.generation.copy.take() else { return };
         let first = self.generation.first.0;
         let joining = self.generation.joining.take();
         for stream in (first..self.streams.len() as u32).map(SourceTabletId) {
             let own = || self.stream(stream).into_iter().flat_map(|s| &s.copies).map(|copy| copy.table.clone());
             for table in if joining.is_some() { own().collect() } else { tables.clone() } {
-                self.fold_shown(stream, &table, base, time);
+                self.apply_copy_visible(stream, &table, base, time);
             }
         }
-        let Some(JoiningGeneration { shown, .. }) = joining else { return };
+        let Some(JoiningGeneration { first_visible: shown, .. }) = joining else { return };
         for stream in (shown.0..first).map(SourceTabletId) {
             for table in self.tables.all() {
-                self.switched(stream, table, TableSwitch::Hidden { time });
+                self.push_switch(stream, table, TableSwitch::Hidden { time });
             }
             if let Some(record) = self.stream_mut(stream) {
                 record.copies = Vec::new();
             }
         }
-        let whole = self.safe.filter(|_| !self.generation.is_write_lost).map_or(HybridTime::MIN, |(_, safe)| safe);
-        self.generation.gaps.push((whole, time));
-        self.generation.shown_at = self.position;
+        let intact_until = self.safe.filter(|_| !self.generation.is_write_lost).map_or(HybridTime::MIN, |(_, safe)| safe);
+        self.generation.gaps.push((intact_until, time));
+        self.generation.visible_at = self.position;
     }
 }

@@ -1,5 +1,4 @@
-//! Incidents: problems that cannot be found again by looking at the servers, so the log keeps them until they are fixed or
-//! an operator accepts them.
+//! Incidents: problems that cannot be detected again by examining the servers, so the log retains them until they are fixed or an operator accepts them.
 
 use super::State;
 use crate::coordinator::log::{IncidentItem, Scope};
@@ -9,9 +8,9 @@ use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, Default, Hash, PartialEq, Serialize, Deserialize)]
 pub struct Incidents {
-    /// What each stream's server must still have; see [`LastCommit`].
+    /// The commit that each stream's server must still have; see [`LastCommit`].
     pub(crate) last_commits: BTreeMap<SourceTabletId, LastCommit>,
-    /// Streams whose servers went back in time, and what showed it.
+    /// Streams whose servers were rewound, each with a description of the evidence.
     pub(crate) rewound: BTreeMap<SourceTabletId, String>,
     /// At most one for each stream's part of a table.
     pub tables: BTreeMap<(SourceTabletId, String), TableIncident>,
@@ -28,11 +27,11 @@ pub struct TableIncident {
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TableEvent {
-    /// It left the publication after readers had seen it. Ends when it returns.
+    /// The table left the publication after it had been visible. Ends when it returns.
     Left,
-    /// It lacks the writes of this transaction. Ends with the next copy.
+    /// The table lacks the writes of this transaction. Ends with the next copy.
     Skipped(String),
-    /// The publication stopped sending some kinds of changes. Ends when it sends all.
+    /// The publication stopped sending some kinds of changes. Ends when it sends all kinds.
     Restricted,
 }
 
@@ -40,23 +39,23 @@ pub enum TableEvent {
 #[derive(Clone, Debug, Hash, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartialTransactions {
     pub count: u64,
-    /// The name of the latest.
+    /// The name of the latest one.
     pub latest: String,
-    /// What it lacks.
+    /// A description of what the latest one lacks.
     pub message: String,
 }
 
 impl Incidents {
-    pub(super) fn note_partial(&mut self, latest: String, message: String) {
+    pub(super) fn record_partial(&mut self, latest: String, message: String) {
         let count = self.partial.as_ref().map_or(0, |partial| partial.count) + 1;
         self.partial = Some(PartialTransactions { count, latest, message });
     }
 
-    pub(super) fn note(&mut self, stream: SourceTabletId, table: &str, event: TableEvent, position: LogPosition) {
+    pub(super) fn record(&mut self, stream: SourceTabletId, table: &str, event: TableEvent, position: LogPosition) {
         self.tables.insert((stream, table.to_owned()), TableIncident { event, position, is_open: true });
     }
 
-    /// Ends the incident of a stream's part of a table, if it is such an event.
+    /// Ends the incident for a stream's part of a table, if its event satisfies `is_ended`.
     pub(super) fn end(&mut self, stream: SourceTabletId, table: &str, is_ended: impl Fn(&TableEvent) -> bool) {
         if self.event(stream, table).is_some_and(is_ended) {
             self.tables.remove(&(stream, table.to_owned()));
@@ -67,7 +66,7 @@ impl Incidents {
         self.tables.get(&(stream, table.to_owned())).map(|incident| &incident.event)
     }
 
-    pub(super) fn forget_stream(&mut self, stream: SourceTabletId) {
+    pub(super) fn remove_stream(&mut self, stream: SourceTabletId) {
         self.last_commits.remove(&stream);
         self.rewound.remove(&stream);
         self.tables.retain(|(of, _), _| *of != stream);
@@ -75,7 +74,7 @@ impl Incidents {
 }
 
 impl State {
-    pub(super) fn fold_incident(&mut self, item: &IncidentItem) {
+    pub(super) fn apply_incident(&mut self, item: &IncidentItem) {
         match item {
             IncidentItem::Rewound { stream, message } => drop(self.incidents.rewound.insert(*stream, message.clone())),
             IncidentItem::Resumed { stream } => drop(self.incidents.rewound.remove(stream)),
@@ -83,7 +82,7 @@ impl State {
                 for record in self.streams.iter().filter(|record| !record.left) {
                     for copy in record.copies.iter().filter(|copy| tables.contains(&copy.table)) {
                         let event = TableEvent::Skipped(transaction.clone());
-                        self.incidents.note(record.stream, &copy.table, event, self.position);
+                        self.incidents.record(record.stream, &copy.table, event, self.position);
                     }
                 }
             }
@@ -94,13 +93,13 @@ impl State {
         }
     }
 
-    /// A table is about to get a new scope. A publication that has left out changes from the start was meant to.
-    pub(super) fn note_restriction(&mut self, stream: SourceTabletId, table: &str, scope: &str) {
-        let (before, omitted) = (self.scope(stream, table), Scope::read(scope).omitted_operations());
+    /// Records or ends a restriction incident before a table gets a new scope. A publication that has omitted changes from the start is assumed to do so intentionally.
+    pub(super) fn record_restriction(&mut self, stream: SourceTabletId, table: &str, scope: &str) {
+        let (before, omitted) = (self.scope(stream, table), Scope::parse(scope).omitted_operations());
         if omitted == 0 {
             self.incidents.end(stream, table, |event| *event == TableEvent::Restricted);
-        } else if !Scope::read(before).since.is_empty() && omitted > Scope::read(before).omitted_operations() {
-            self.incidents.note(stream, table, TableEvent::Restricted, self.position);
+        } else if !Scope::parse(before).since.is_empty() && omitted > Scope::parse(before).omitted_operations() {
+            self.incidents.record(stream, table, TableEvent::Restricted, self.position);
         }
     }
 }

@@ -1,83 +1,81 @@
-//! Streams that join a log whose start is over, and streams that leave it. `coordinator/mod.rs` has the protocol.
+//! The state of streams that join a log after its start phase, and of streams that leave it. `coordinator/mod.rs` describes the protocol.
 
-use super::{Branch, OpenFence, Piece, Start, State, StreamRecord, TableSwitch};
+use super::{Branch, OpenFence, WorkItem, StartPhase, State, StreamRecord, TableSwitch};
 use crate::coordinator::log::{CommitOrder, Fence};
 use crate::planted::Bug;
 use crate::record::{HybridTime, OpId, SourceTabletId, TransactionId};
 use serde::{Deserialize, Serialize};
 
-/// How far a stream is on its way in.
+/// The progress of a joining stream.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Joining {
-    /// Set when it joins; waits until its slot stands and all of its tables are copied. Rounds do not ask its server.
+    /// The initial phase; waits until the stream's slot exists and all of its tables are copied. Rounds do not include its server.
     Copying,
-    /// Set then: rounds ask its server. Waits for its start fence to be taken.
+    /// Rounds now include its server. Waits for its start fence to be taken.
     Counted,
-    /// Set by the fence; waits until every stream has passed it, and everything that was prepared on any server has ended:
-    /// what committed on the joining one before its slot stood may not have committed elsewhere yet.
+    /// Set by the fence; waits until every stream has passed it, and everything that was prepared on any server has ended: a transaction that committed on the joining server before its slot existed may not have committed elsewhere yet.
     Fenced(OpenFence),
-    /// Set when the fence is passed; waits until everything is decided that any stream carried by then.
+    /// Set when the fence is passed; waits until everything that any stream had carried by then is decided.
     Passed {
-        /// How far each stream had come.
+        /// The position that each stream had reached.
         upto: Vec<(SourceTabletId, OpId)>,
     },
 }
 
-/// Times at which readers miss the rows of a stream that had to join anew.
+/// A period during which the rows of a rejoining stream are missing.
 #[derive(Clone, Copy, Debug, Hash, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Absence {
-    /// The number that the stream had before.
+    /// The stream's previous ID.
     pub stream: SourceTabletId,
     /// Its rows are hidden from this time on.
     pub from: HybridTime,
-    /// The stream of its name shows them again from this time on; `MAX` before.
+    /// The new stream of the same name makes them visible again from this time on; `MAX` until it does.
     pub until: HybridTime,
 }
 
 impl State {
-    /// The stream that was joining anew at this time with a part of the table, and when: a read there would miss rows.
-    /// What leaves for good is not missed.
+    /// Returns the stream with a part of the table that was rejoining at this time, and the period: a read at that time would miss rows. Streams that leave permanently do not count.
     #[must_use]
     pub fn absent(&self, table: &str, time: HybridTime) -> Option<(&StreamRecord, Absence)> {
         self.absences.iter().filter(|absence| (absence.from..absence.until).contains(&time)).find_map(|absence| {
             let record = self.stream(absence.stream)?;
             let is_awaited =
                 absence.until < HybridTime::MAX || self.stream_named(&record.name).is_some_and(|s| !s.left);
-            let had = record.copies.iter().any(|copy| copy.table == table);
-            (is_awaited && had).then_some((record, *absence))
+            let had_table = record.copies.iter().any(|copy| copy.table == table);
+            (is_awaited && had_table).then_some((record, *absence))
         })
     }
 
-    /// Whether a stream that is new to the log has to be kept back until it was taken in.
+    /// Whether a stream that is new to the log must stay hidden until it has finished joining.
     pub(super) fn joins_late(&self) -> bool {
-        self.start != Start::Slots && self.commit_order != CommitOrder::CommonClock
+        self.start != StartPhase::Slots && self.commit_order != CommitOrder::CommonClock
     }
 
-    /// Streams whose servers rounds ask: the others are on their way in, and nothing of them is seen.
-    pub(crate) fn counted(&self) -> impl Iterator<Item = SourceTabletId> + '_ {
+    /// Returns the streams whose servers rounds include. The others are still copying, and nothing of them is visible.
+    pub(crate) fn counted_streams(&self) -> impl Iterator<Item = SourceTabletId> + '_ {
         let counts = |joining: &Option<Joining>| !matches!(joining, Some(Joining::Copying));
         self.streams.iter().filter(move |s| !s.left && counts(&s.joining)).map(|s| s.stream)
     }
 
-    pub(super) fn fold_join_fence(&mut self, streams: &[SourceTabletId], fence: &Fence) {
+    pub(super) fn apply_join_fence(&mut self, streams: &[SourceTabletId], fence: &Fence) {
         for stream in streams {
             if let Some(record) = self.stream_mut(*stream) {
                 record.joining = Some(Joining::Fenced(OpenFence::new(fence)));
             }
         }
-        self.pass_joins();
+        self.advance_joins();
     }
 
-    /// Moves on every stream on its way in whose fence is passed.
-    pub(super) fn pass_joins(&mut self) {
-        for number in 0..self.streams.len() {
-            if self.streams[number].joining.is_none() {
+    /// Advances every joining stream whose fence is passed.
+    pub(super) fn advance_joins(&mut self) {
+        for index in 0..self.streams.len() {
+            if self.streams[index].joining.is_none() {
                 continue;
             }
             let heads: Vec<OpId> =
                 self.streams.iter().map(|record| if record.left { OpId::MAX } else { record.head }).collect();
             let head = |s: SourceTabletId| heads.get(s.0 as usize).copied().unwrap_or(OpId::MAX);
-            let record = &mut self.streams[number];
+            let record = &mut self.streams[index];
             let Some(Joining::Fenced(fence)) = &mut record.joining else { continue };
             if fence.is_passed(head, Bug::JoinWithoutPrepared) {
                 let upto = fence.fence().positions.iter().map(|(stream, _)| (*stream, head(*stream))).collect();
@@ -86,22 +84,22 @@ impl State {
         }
     }
 
-    /// The stream leaves for good: what it did not end will not be ended by it, and it acknowledges nothing any more.
-    pub(super) fn fold_left(&mut self, stream: SourceTabletId) {
+    /// Removes a stream permanently: its open branches will never end, and it acknowledges nothing more.
+    pub(super) fn apply_left(&mut self, stream: SourceTabletId) {
         let position = self.position;
-        let (from, was_shown) = (self.last_time, self.joins_late());
+        let (from, was_visible) = (self.last_time, self.joins_late());
         let Some(record) = self.stream_mut(stream) else { return };
         record.left = true;
         record.joining = None;
         record.unacknowledged.clear();
-        if was_shown && !record.copies.is_empty() {
-            // The entry hid them at the newest time of the log. Whoever leaves for good has none.
+        if was_visible && !record.copies.is_empty() {
+            // The entry hid its copies at the log's newest time. A stream that leaves permanently has no copies by now.
             self.absences.push(Absence { stream, from, until: HybridTime::MAX });
         }
         self.open_fences_mut().for_each(|fence| fence.leave(stream));
         self.open_names.remove(&stream);
         self.scopes.remove(&stream);
-        self.incidents.forget_stream(stream);
+        self.incidents.remove_stream(stream);
         let ids: Vec<TransactionId> = {
             let touched = self.transactions.iter().filter(|t| t.branches.iter().any(|b| b.stream == stream));
             let mut ids: Vec<_> = touched.map(|t| t.id).collect();
@@ -114,73 +112,73 @@ impl State {
             if found.decision.is_none() && self.commit_order != CommitOrder::CommonClock {
                 let lost: Vec<_> =
                     found.branches.iter().filter(|b| b.stream == stream && !b.ended).map(|b| b.id()).collect();
-                // One that joins again brings its part with its copy.
+                // A stream that rejoins delivers its part of the transaction with its copy.
                 let is_removed = self.streams.get(stream.0 as usize).filter(|record| record.copies.is_empty());
                 if let Some(record) =
-                    is_removed.filter(|_| was_shown && !lost.is_empty() && found.branches.len() > lost.len())
+                    is_removed.filter(|_| was_visible && !lost.is_empty() && found.branches.len() > lost.len())
                 {
                     let message = format!(
                         "transaction {} had a part on the removed source server {}, and is applied without it",
                         found.source, record.name
                     );
-                    self.incidents.note_partial(found.source.to_string(), message);
+                    self.incidents.record_partial(found.source.to_string(), message);
                 }
                 for branch in lost {
-                    let Some(place) = found.branches.iter().position(|b| b.id() == branch) else { continue };
+                    let Some(index) = found.branches.iter().position(|b| b.id() == branch) else { continue };
                     if found.branches.len() == 1 {
-                        found.branches[place].ended = true;
+                        found.branches[index].ended = true;
                         found.doomed = true;
                     } else {
-                        let branch = found.branches.remove(place);
+                        let branch = found.branches.remove(index);
                         self.by_branch.remove(&branch.id());
                         let (branch, tablets) = (branch.id(), branch.tablets);
-                        self.work.push(position, Piece::Discarded { branch, tablets });
+                        self.work.push(position, WorkItem::Discarded { branch, tablets });
                     }
                 }
                 self.agenda.push(id);
             }
             self.wake_waiters(id);
-            self.forget_if_finished(id);
+            self.evict_if_finished(id);
         }
-        // Those of a doomed one are discarded: it makes no difference whether now or then.
+        // The branches of a doomed transaction will be discarded anyway, so they need not be retained.
         let undecided = self.transactions.iter().filter(|t| t.decision.is_none() && !t.doomed);
         let known = undecided.flat_map(|t| &t.branches).filter(|branch| branch.stream == stream);
-        let mut kept: Vec<_> = known.map(Branch::id).collect();
-        kept.sort_unstable();
-        self.work.push(position, Piece::Left { stream, kept });
+        let mut retained: Vec<_> = known.map(Branch::id).collect();
+        retained.sort_unstable();
+        self.work.push(position, WorkItem::Left { stream, retained });
         self.pass_rounds();
-        self.pass_start();
-        self.pass_joins();
+        self.advance_start();
+        self.advance_joins();
     }
 
-    pub(super) fn fold_shown(&mut self, stream: SourceTabletId, table: &str, base: HybridTime, time: HybridTime) {
+    pub(super) fn apply_copy_visible(&mut self, stream: SourceTabletId, table: &str, base: HybridTime, time: HybridTime) {
         self.last_time = self.last_time.max(time);
-        let (number, position) = (self.tables.number(table), self.position);
+        let (table_id, position) = (self.tables.get_or_assign_id(table), self.position);
         if let Some(copy) = self.table_copy_mut(stream, table) {
-            (copy.shown, copy.shown_at) = (Some(base), position);
-            self.switched(stream, number, TableSwitch::Shown { base, time });
+            (copy.visible_base, copy.visible_at) = (Some(base), position);
+            self.push_switch(stream, table_id, TableSwitch::Visible { base, time });
         }
     }
 
-    pub(super) fn fold_stream_shown(&mut self, stream: SourceTabletId, time: HybridTime) {
+    pub(super) fn apply_stream_visible(&mut self, stream: SourceTabletId, time: HybridTime) {
         self.last_time = self.last_time.max(time);
         let Some(record) = self.stream_mut(stream) else { return };
         record.joining = None;
         let name = record.name.clone();
         let streams = &self.streams;
-        let is_it = |absence: &&mut Absence| {
+        let is_ended = |absence: &&mut Absence| {
             let before = streams.get(absence.stream.0 as usize);
             absence.until == HybridTime::MAX && before.is_some_and(|before| before.name == name)
         };
-        self.absences.iter_mut().filter(is_it).for_each(|absence| absence.until = time);
+        self.absences.iter_mut().filter(is_ended).for_each(|absence| absence.until = time);
     }
 
-    pub(super) fn switched(&mut self, stream: SourceTabletId, table: crate::record::TableId, switch: TableSwitch) {
-        self.work.push(self.position, Piece::Switched { stream, table, switch });
+    pub(super) fn push_switch(&mut self, stream: SourceTabletId, table: crate::record::TableId, switch: TableSwitch) {
+        self.work.push(self.position, WorkItem::Switched { stream, table, switch });
     }
 
-    /// Streams whose start fence is to be taken.
-    pub(crate) fn to_be_fenced(&self) -> Vec<SourceTabletId> {
+    /// Returns the streams that are waiting for a start fence to be taken.
+    pub(crate) fn awaiting_fence(&self) -> Vec<SourceTabletId> {
         let counted = self.streams.iter().filter(|s| !s.left && s.joining == Some(Joining::Counted));
         counted.map(|s| s.stream).collect()
     }

@@ -1,4 +1,4 @@
-//! The later uses of one id, oldest first. A backlog may hold a million of them, so no record may cost a look at each.
+//! The later uses of one ID, oldest first. A backlog may contain a million of them, so handling a record must not scan them all.
 
 use super::{Transaction, Transactions};
 use crate::record::{BranchId, OpId, SourceTabletId, TransactionId};
@@ -14,16 +14,16 @@ pub(crate) struct LaterUses {
     bookmarks: Bookmarks,
 }
 
-/// Where searches may begin. They find the same without, so this is not part of the state.
+/// Starting points for searches. They do not affect the results, so they are not part of the state.
 #[derive(Clone, Default)]
 struct Bookmarks {
-    /// So many uses have ended in every stream.
+    /// The number of leading uses that have ended in every stream.
     ended: usize,
-    /// So many take no branch of the stream.
+    /// For each stream, the number of leading uses that accept no branch from it.
     closed: BTreeMap<SourceTabletId, usize>,
-    /// No branch of the stream opened later than here, and this use may hold the one that opened here.
+    /// For each stream, the latest position at which a branch opened, and the use that may contain that branch.
     last_opened: BTreeMap<SourceTabletId, (OpId, TransactionId)>,
-    /// The use that was made last: it has the highest incarnation.
+    /// The most recently created use, which has the highest incarnation.
     newest: Option<TransactionId>,
 }
 
@@ -32,33 +32,33 @@ impl LaterUses {
         self.ids.iter().copied()
     }
 
-    /// Only a use that was split off stands out of order.
-    fn place(&self, id: TransactionId) -> Option<usize> {
+    /// Returns the index of a use. The list is sorted, except for uses that were split off.
+    fn index_of(&self, id: TransactionId) -> Option<usize> {
         self.ids.binary_search(&id).ok().or_else(|| self.iter().position(|other| other == id))
     }
 
-    fn place_after(&self, id: Option<TransactionId>) -> usize {
-        id.and_then(|id| self.place(id)).map_or(0, |place| place + 1)
+    fn index_after(&self, id: Option<TransactionId>) -> usize {
+        id.and_then(|id| self.index_of(id)).map_or(0, |index| index + 1)
     }
 
     pub(super) fn insert(&mut self, id: TransactionId, after: Option<TransactionId>) {
-        let place = self.place_after(after);
-        if place < self.ids.len() {
+        let index = self.index_after(after);
+        if index < self.ids.len() {
             self.drop_bookmarks();
         }
-        self.ids.insert(place, id);
+        self.ids.insert(index, id);
         self.bookmarks.newest = Some(id);
     }
 
     pub(super) fn remove(&mut self, id: TransactionId) {
-        let Some(place) = self.place(id) else { return };
-        self.ids.remove(place);
+        let Some(index) = self.index_of(id) else { return };
+        self.ids.remove(index);
         for count in self.bookmarks.closed.values_mut().chain([&mut self.bookmarks.ended]) {
-            *count -= usize::from(place < *count);
+            *count -= usize::from(index < *count);
         }
     }
 
-    /// For whoever moves branches between uses.
+    /// Must be called when branches move between uses.
     pub(super) fn drop_bookmarks(&mut self) {
         self.bookmarks = Bookmarks::default();
     }
@@ -67,21 +67,21 @@ impl LaterUses {
         self.bookmarks.newest.and_then(|id| all.get(id)).or_else(|| all.get(self.iter().max()?))
     }
 
-    pub(super) fn holder(&self, all: &Transactions, BranchId { stream, opened }: BranchId) -> Option<TransactionId> {
-        let holds = |id: &TransactionId| all.get(*id).is_some_and(|t| t.branch(stream, opened).is_some());
+    pub(super) fn find_by_branch(&self, all: &Transactions, BranchId { stream, opened }: BranchId) -> Option<TransactionId> {
+        let has_branch = |id: &TransactionId| all.get(*id).is_some_and(|t| t.branch(stream, opened).is_some());
         let found = match self.bookmarks.last_opened.get(&stream) {
             Some((last, _)) if *last < opened => None,
-            Some((_, id)) if holds(id) => Some(*id),
-            _ => return self.iter().rfind(holds),
+            Some((_, id)) if has_branch(id) => Some(*id),
+            _ => return self.iter().rfind(has_branch),
         };
-        debug_assert_eq!(found, self.iter().rfind(holds));
+        debug_assert_eq!(found, self.iter().rfind(has_branch));
         found
     }
 
-    /// This use is about to get a new branch.
-    pub(super) fn opens(&mut self, all: &Transactions, id: TransactionId, BranchId { stream, opened }: BranchId) {
-        let Some(place) = self.place(id) else { return };
-        self.bookmarks.ended = self.bookmarks.ended.min(place);
+    /// Updates the bookmarks before this use gets a new branch.
+    pub(super) fn record_branch(&mut self, all: &Transactions, id: TransactionId, BranchId { stream, opened }: BranchId) {
+        let Some(index) = self.index_of(id) else { return };
+        self.bookmarks.ended = self.bookmarks.ended.min(index);
         let last = self.bookmarks.last_opened.entry(stream).or_insert_with(|| {
             let branches = self.ids.iter().filter_map(|id| all.get(*id)).flat_map(|t| &t.branches);
             (branches.filter(|b| b.stream == stream).map(|b| b.opened).max().unwrap_or(opened), id)
@@ -89,28 +89,28 @@ impl LaterUses {
         *last = (last.0.max(opened), id);
     }
 
-    /// The uses after this one, without the oldest that are closed to the stream for good.
+    /// Returns the uses after `after`, skipping the leading ones that are permanently closed to the stream.
     pub(super) fn open_to(
         &mut self,
         stream: SourceTabletId,
         after: Option<TransactionId>,
         is_closed: impl Fn(&TransactionId) -> bool,
     ) -> impl Iterator<Item = TransactionId> {
-        let from = self.place_after(after);
+        let from = self.index_after(after);
         let closed = self.bookmarks.closed.entry(stream).or_default();
         debug_assert!(self.ids.range(..*closed).all(&is_closed));
         *closed += self.ids.range(*closed..).copied().take_while(is_closed).count();
         self.ids.range(from.max(*closed)..).copied()
     }
 
-    pub(super) fn pass_ended(&mut self, all: &Transactions) {
+    pub(super) fn skip_ended(&mut self, all: &Transactions) {
         let rest = self.ids.range(self.bookmarks.ended..);
         self.bookmarks.ended += rest.take_while(|id| unended(all, **id).is_none()).count();
     }
 
-    /// The oldest use before this one that has not ended in every stream.
+    /// Returns the oldest use before this one that has not ended in every stream.
     pub(super) fn unended_before<'t>(&self, all: &'t Transactions, id: TransactionId) -> Option<&'t Transaction> {
-        let (from, to) = (self.bookmarks.ended, self.place(id).unwrap_or(self.ids.len()));
+        let (from, to) = (self.bookmarks.ended, self.index_of(id).unwrap_or(self.ids.len()));
         debug_assert!(self.ids.range(..from).all(|id| unended(all, *id).is_none()));
         self.ids.range(from.min(to)..to).find_map(|id| unended(all, *id))
     }

@@ -1,6 +1,6 @@
-//! Tables of one's own, and which local transactions have committed. Those that are open are not in the log.
+//! Local tables, and the local transactions that have committed. Open transactions are not in the log.
 
-use super::{Piece, ReadPoint, State};
+use super::{WorkItem, ReadPoint, State};
 use crate::coordinator::log::{CommitOrder, LocalItem};
 use crate::planted::{Bug, planted};
 use crate::record::{HybridTime, LocalHorizon, LocalTable, LocalTransactionId, LogPosition, TableId};
@@ -9,26 +9,26 @@ use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, Default, Hash, PartialEq, Serialize, Deserialize)]
 pub struct LocalState {
-    /// Those that are not dropped.
+    /// The tables that have not been dropped.
     pub tables: BTreeMap<TableId, LocalTable>,
-    /// How many there have been.
+    /// The number of tables ever created.
     pub created: u32,
     pub horizon: LocalHorizon,
-    /// The last commit or drop. Their times rise with their positions.
+    /// The position and time of the last commit or drop. Their times increase with their positions.
     last: (LogPosition, HybridTime),
-    /// When each transaction committed, until it has aged.
+    /// The commit time of each transaction, until it ages out.
     committed: BTreeMap<LocalTransactionId, HybridTime>,
-    /// The highest id that has left `committed`.
-    forgotten: LocalTransactionId,
+    /// The highest ID that has been evicted from `committed`.
+    max_evicted: LocalTransactionId,
 }
 
-/// What the log knows of a local transaction.
+/// The outcome of a local transaction, according to the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LocalOutcome {
     Committed(HybridTime),
-    /// Whoever gave its id says whether it still may.
+    /// Not committed so far. The leader that assigned its ID knows whether it still may commit.
     NotCommitted,
-    TooLongAgo,
+    Expired,
 }
 
 impl LocalState {
@@ -41,18 +41,18 @@ impl LocalState {
     pub fn outcome(&self, transaction: LocalTransactionId) -> LocalOutcome {
         match self.committed.get(&transaction) {
             Some(time) => LocalOutcome::Committed(*time),
-            None if transaction <= self.forgotten && !planted(Bug::ForgottenIsAborted) => LocalOutcome::TooLongAgo,
+            None if transaction <= self.max_evicted && !planted(Bug::ForgottenIsAborted) => LocalOutcome::Expired,
             None => LocalOutcome::NotCommitted,
         }
     }
 
-    /// Who committed at this time, if that was a short while ago.
+    /// Returns the transaction that committed at this time, if it has not aged out.
     #[must_use]
     pub fn committed_at(&self, time: HybridTime) -> Option<LocalTransactionId> {
         self.committed.iter().rev().find(|(_, at)| **at == time).map(|(transaction, _)| *transaction)
     }
 
-    /// Whether outcomes or versions wait for a later horizon.
+    /// Whether outcomes or versions are waiting for a later horizon to age out.
     #[must_use]
     pub fn is_aging(&self) -> bool {
         !self.committed.is_empty() || self.horizon.aged < self.last.1
@@ -60,7 +60,7 @@ impl LocalState {
 }
 
 impl State {
-    pub(super) fn fold_local(&mut self, item: &LocalItem) {
+    pub(super) fn apply_local(&mut self, item: &LocalItem) {
         match item {
             LocalItem::Created(table) => {
                 self.local.created += 1;
@@ -68,29 +68,29 @@ impl State {
             }
             LocalItem::Dropped { table, time, .. } => {
                 self.local.tables.remove(table);
-                self.fold_local_time(*time);
+                self.apply_local_time(*time);
             }
             LocalItem::Committed { transaction, time, .. } => {
                 self.local.committed.insert(*transaction, *time);
-                self.fold_local_time(*time);
+                self.apply_local_time(*time);
             }
             LocalItem::Horizon(horizon) => {
                 let local = &mut self.local;
                 local.horizon = *horizon;
                 while let Some(first) = local.committed.first_entry().filter(|first| first.key().time < horizon.aged) {
-                    local.forgotten = local.forgotten.max(first.remove_entry().0);
+                    local.max_evicted = local.max_evicted.max(first.remove_entry().0);
                 }
             }
         }
-        // A tablet server that is too old for these items never hears one: it refuses before the first table is created.
+        // A tablet server that is too old for these items never receives one: it refuses before the first table is created.
         if self.local.created > 0 {
-            self.work.push(self.position, Piece::Local(Box::new(item.clone())));
+            self.work.push(self.position, WorkItem::Local(Box::new(item.clone())));
         }
     }
 
-    fn fold_local_time(&mut self, time: HybridTime) {
+    fn apply_local_time(&mut self, time: HybridTime) {
         self.local.last = (self.position, time);
-        // Where the leader gives all times, safe time follows this one as it does any other commit's.
+        // If the leader assigns all times, safe time follows this commit like any other.
         if self.commit_order != CommitOrder::CommonClock {
             self.last_time = self.last_time.max(time);
         }

@@ -1,17 +1,17 @@
-//! A marked transaction, and what can go wrong with its markers.
+//! Marked transactions, and errors in their markers.
 
 use crate::record::{OpId, SourceTabletId, TransactionId};
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use std::fmt;
 
-/// Local transactions that an application marked with one id, as far as they have come.
+/// The single-server transactions that an application marked with one ID, as far as they have arrived.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Marked {
-    /// `None` where the marker cannot be read: no other part finds it.
+    /// `None` if the marker is unreadable, in which case no other part can be matched to it.
     pub id: Option<String>,
-    /// The largest count that a part named.
-    pub of: u32,
+    /// The largest part count that any part declared.
+    pub expected_parts: u32,
     pub parts: SmallVec<[MarkedPart; 2]>,
 }
 
@@ -20,48 +20,48 @@ pub struct MarkedPart {
     pub number: u32,
     pub transaction: TransactionId,
     pub stream: SourceTabletId,
-    /// Where it commits in that stream.
+    /// Its commit position in that stream.
     pub at: OpId,
 }
 
 impl Marked {
-    pub(crate) fn is_whole(&self) -> bool {
-        self.id.is_some() && self.parts.len() >= self.of as usize
+    pub(crate) fn is_complete(&self) -> bool {
+        self.id.is_some() && self.parts.len() >= self.expected_parts as usize
     }
 
-    pub(super) fn has(&self, number: u32) -> bool {
+    pub(super) fn has_part(&self, number: u32) -> bool {
         self.parts.iter().any(|part| part.number == number)
     }
 
-    /// What it lacks, as a sentence.
-    pub(crate) fn lacks(&self) -> String {
+    /// Describes the missing parts in a sentence.
+    pub(crate) fn describe_missing(&self) -> String {
         let Some(id) = &self.id else { return "a marker cannot be read".into() };
         let numbers =
-            Vec::from_iter((1..=self.of).filter(|number| !self.has(*number)).map(|number| number.to_string()));
-        format!("marked transaction {id:?} lacks part {} of {}", numbers.join(", "), self.of)
+            Vec::from_iter((1..=self.expected_parts).filter(|number| !self.has_part(*number)).map(|number| number.to_string()));
+        format!("marked transaction {id:?} lacks part {} of {}", numbers.join(", "), self.expected_parts)
     }
 }
 
-/// Why readers may see a part of a marked transaction.
+/// Why a marked transaction may be partially visible.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum MarkerFault {
-    /// A part did not come in time.
+pub enum MarkerError {
+    /// A part did not arrive in time.
     GivenUp,
-    /// A part came after it was given up.
+    /// A part arrived after it was abandoned.
     Late,
     Twice,
     /// The marker is unreadable, or its numbers contradict each other.
     Wrong,
-    /// The marker stands where it has no effect.
+    /// The marker was used where it has no effect.
     Ignored,
 }
 
-impl MarkerFault {
+impl MarkerError {
     pub const ALL: [Self; 5] = [Self::GivenUp, Self::Late, Self::Twice, Self::Wrong, Self::Ignored];
 }
 
-impl fmt::Display for MarkerFault {
+impl fmt::Display for MarkerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.serialize(f)
     }

@@ -1,18 +1,18 @@
-//! The fold's state: everything that the log says, and nothing else.
+//! The state built by replaying the log: everything that the log records, and nothing else.
 //!
-//! | what | files |
+//! | subject | files |
 //! |---|---|
-//! | each item of the log changes the state; what a report may not say | `fold`, `check` (`refused`) |
-//! | transactions, their branches, and ids that are used again | `transaction`, `transactions`, `uses`, `later_uses` |
-//! | what a transaction still lacks, and who is involved | `gate`, `counts`, `discovery`, `fence` |
-//! | marked transactions and their parts | `markers`, `marked`, `recent_ids`, `fold_markers` |
+//! | applying log items to the state; validating reports | `apply`, `check` (`refused`) |
+//! | transactions, their branches, and reused IDs | `transaction`, `transactions`, `uses`, `later_uses` |
+//! | what a transaction still lacks, and which streams are involved | `gate`, `counts`, `discovery`, `fence` |
+//! | marked transactions and their parts | `markers`, `marked`, `recent_ids`, `apply_markers` |
 //! | streams, their copies, and how they join | `stream`, `copies`, `joining` |
-//! | with a common clock: copies at one time; records that contradict each other | `generation`; `disputes` |
-//! | tables and their columns; tables of one's own | `tables`; `local` |
+//! | with a common clock: copies as of one time; records that contradict each other | `generation`; `disputes` |
+//! | tables and their columns; local tables | `tables`; `local` |
 //! | problems that outlive a restart | `incidents` |
-//! | what the replica tablets must do | `work`, `decided` |
-//! | what may be forgotten, and what is left of it | `forget`, `forgotten`, `names` |
-//! | what to look at again; the state as bytes | `agenda`, `snapshot` |
+//! | work for the replica tablets | `work`, `decided` |
+//! | evicting finished transactions, and what remains of them | `eviction`, `evicted`, `names` |
+//! | what to evaluate again; serializing the state | `agenda`, `snapshot` |
 
 mod agenda;
 mod check;
@@ -22,10 +22,10 @@ mod decided;
 mod discovery;
 mod disputes;
 mod fence;
-mod fold;
-mod fold_markers;
-mod forget;
-mod forgotten;
+mod apply;
+mod apply_markers;
+mod eviction;
+mod evicted;
 mod gate;
 mod generation;
 mod incidents;
@@ -45,13 +45,13 @@ mod transactions;
 mod uses;
 mod work;
 
-use crate::coordinator::log::{Adoption, CommitOrder, ReleaseId, TabletMap};
+use crate::coordinator::log::{Adoption, CommitOrder, JointCommitId, TabletMap};
 use crate::record::{BranchId, Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId, TransactionId};
 pub(crate) use agenda::Agenda;
 pub use copies::TableCopy;
 pub(crate) use copies::Undecided;
 pub use decided::{Applied, Decided, ReadPoint, TableSwitch, Work};
-pub use discovery::{Discovery, Start, Unproved};
+pub use discovery::{Discovery, StartPhase, UnprovedCommit};
 pub use disputes::Disputes;
 pub use fence::OpenFence;
 pub use gate::Missing;
@@ -59,81 +59,78 @@ pub use generation::Generation;
 pub use incidents::{Incidents, PartialTransactions, TableEvent, TableIncident};
 pub use joining::{Absence, Joining};
 pub use local::{LocalOutcome, LocalState};
-pub use marked::{Marked, MarkedPart, MarkerFault};
-pub use names::OpenName;
+pub use marked::{Marked, MarkedPart, MarkerError};
+pub use names::OpenBranchName;
 pub use refused::{ForeignSlot, Refused};
 pub use snapshot::SNAPSHOT_VERSION;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-pub use stream::{Place, StreamRecord};
+pub use stream::{CutEvent, StreamRecord};
 pub(crate) use tables::Tables;
 use transaction::Carried;
 pub use transaction::{Branch, BranchExtra, CommitRecord, Decision, Transaction, TransactionStatus};
 pub use transactions::Transactions;
-pub(crate) use work::{Piece, ReplicaWork};
+pub(crate) use work::{WorkItem, ReplicaWork};
 
 use byteview::ByteView;
 use serde::{Deserialize, Serialize};
 
-/// The fold's state. Recovery is "read and fold": two folds of one log are equal, whoever folds.
+/// The state derived from the log. Recovery reads and replays the log: two replays of one log give equal states, in any process.
 #[derive(Clone, Debug, Default, Hash, PartialEq, Serialize, Deserialize)]
 pub struct State {
     /// How transactions are decided.
     #[serde(rename = "release")]
     pub commit_order: CommitOrder,
-    /// The log's current owner.
+    /// The epoch of the log's current owner.
     pub epoch: Epoch,
-    /// How far the source servers' clocks may differ.
+    /// The maximum difference between the source servers' clocks.
     pub clock_skew_micros: u64,
-    /// The last entry folded.
+    /// The last entry applied.
     pub position: LogPosition,
-    /// The owner's clock at that entry; it only rises.
+    /// The owner's clock at that entry; never decreases.
     pub time: HybridTime,
     /// The key → tablet map.
     pub map: TabletMap,
-    /// The streams, by number.
+    /// The streams, indexed by ID.
     pub streams: Vec<StreamRecord>,
     pub(crate) tables: Tables,
-    /// The transactions that are not forgotten.
+    /// The transactions that have not been evicted.
     pub transactions: Transactions,
-    /// Later incarnations of ids that were used again, oldest first.
+    /// Later incarnations of reused IDs, oldest first.
     pub(crate) reused: BTreeMap<ByteView, later_uses::LaterUses>,
-    /// Rounds and who waits for them.
+    /// Discovery rounds, and the transactions that wait for them.
     pub discovery: Discovery,
-    /// How far the start is.
-    pub start: Start,
-    /// What the replica tablets have to do.
+    /// The progress of the start phase.
+    pub start: StartPhase,
+    /// The outstanding work for the replica tablets.
     pub(crate) work: ReplicaWork,
     /// Transactions whose Commit record is known and that are not decided, by commit time.
     pub undecided: BTreeSet<(HybridTime, TransactionId)>,
-    /// Finished transactions that safe time has not passed yet (common clock): a Commit record of theirs may come again.
+    /// Finished transactions that safe time has not passed yet (common clock): their Commit record may still be repeated.
     pub(crate) above_safe: BTreeSet<(HybridTime, TransactionId)>,
     /// The largest hybrid time decided.
     pub last_time: HybridTime,
     /// Safe time, and the entry that established it.
     pub safe: Option<(LogPosition, HybridTime)>,
-    /// Undecided branches by name (`release = "atomic"`): whose keys later ones may have to wait for.
+    /// The transactions of undecided branches (`release = "atomic"`). Later branches that write the same keys may have to wait for them.
     pub(crate) by_branch: BTreeMap<BranchId, TransactionId>,
-    /// Which streams have passed a place at which the source did not know the transaction as running, where it is not known
-    /// which of them would carry its Commit record.
+    /// For transactions whose Commit record could arrive on any stream: the streams that have passed a position at which the source reported the transaction as not running.
     pub(crate) not_running: BTreeMap<TransactionId, BTreeSet<SourceTabletId>>,
-    /// The last release of each replica tablet that was decided. Beside the rest in a snapshot.
+    /// The last decided joint commit of each replica tablet. Serialized separately in a snapshot.
     #[serde(skip)]
-    pub released: BTreeMap<ReplicaTabletId, ReleaseId>,
-    /// When the rows of streams that joined anew were missed, oldest first: one for each time, as streams are. Beside the
-    /// rest in a snapshot.
+    pub joint_commits: BTreeMap<ReplicaTabletId, JointCommitId>,
+    /// The periods during which the rows of rejoining streams were missing, oldest first. Like `streams`, it has one element per rejoin. Serialized separately in a snapshot.
     #[serde(skip)]
     pub absences: Vec<Absence>,
-    /// Names that outlive their transactions, by stream, oldest first. Beside the rest in a snapshot.
+    /// Branch names that outlive their transactions, by stream, oldest first. Serialized separately in a snapshot.
     #[serde(skip)]
-    pub(crate) open_names: BTreeMap<SourceTabletId, VecDeque<OpenName>>,
-    /// How each stream's tables are published ([`crate::coordinator::Scope`]). Beside the rest in a
-    /// snapshot.
+    pub(crate) open_names: BTreeMap<SourceTabletId, VecDeque<OpenBranchName>>,
+    /// How each stream's tables are published ([`crate::coordinator::Scope`]). Serialized separately in a snapshot.
     #[serde(skip)]
     pub(super) scopes: BTreeMap<SourceTabletId, BTreeMap<String, String>>,
-    /// With a common clock: the streams that began together. Beside the rest in a snapshot, as the next three are.
+    /// With a common clock: the streams that started together. Serialized separately in a snapshot, like the next five fields.
     #[serde(skip)]
     pub generation: Generation,
-    /// Streams that their service named, and no configuration.
+    /// Streams that their service announced, and that are not in the configuration.
     #[serde(skip)]
     pub(crate) adopted: BTreeMap<String, Adoption>,
     #[serde(skip)]
@@ -144,13 +141,13 @@ pub struct State {
     pub local: LocalState,
     #[serde(skip)]
     pub incidents: Incidents,
-    /// What the log does not say.
+    /// Transient bookkeeping that is not derived from the log.
     #[serde(skip)]
     pub(crate) agenda: Agenda,
 }
 
 impl State {
-    /// A stream by number.
+    /// Returns the stream with this ID.
     #[must_use]
     pub fn stream(&self, stream: SourceTabletId) -> Option<&StreamRecord> {
         self.streams.get(stream.0 as usize)
@@ -160,20 +157,20 @@ impl State {
         self.streams.get_mut(stream.0 as usize)
     }
 
-    /// The stream of this name that has not left; else the last one that had it.
+    /// Returns the stream of this name that has not left, or else the last one that had the name.
     #[must_use]
     pub fn stream_named(&self, name: &str) -> Option<&StreamRecord> {
         let named = || self.streams.iter().rev().filter(|stream| stream.name == name);
         named().find(|stream| !stream.left).or_else(|| named().next())
     }
 
-    /// A stream's name, for people.
+    /// Returns a stream's name, for messages.
     #[must_use]
     pub fn stream_name(&self, stream: SourceTabletId) -> &str {
         self.stream(stream).map_or("?", |record| &record.name)
     }
 
-    /// What a replica tablet has stored of each stream that has not left, as the log says: names, numbers and positions.
+    /// Returns the name, ID and stored position of each active stream at a replica tablet, according to the log.
     #[must_use]
     pub fn stored_at(&self, tablet: ReplicaTabletId) -> Vec<(String, SourceTabletId, OpId)> {
         let stored = |record: &StreamRecord| record.stored.iter().find(|(at, _)| *at == tablet).map(|(_, upto)| *upto);
@@ -185,7 +182,7 @@ impl State {
         self.stream(stream).filter(|record| !record.left).map(|record| record.head)
     }
 
-    /// The stream that would carry the transaction's Commit record, where that is known and the stream goes on.
+    /// Returns the stream that would carry the transaction's Commit record, if it is known and has not left.
     pub(crate) fn carrier(&self, transaction: &Transaction) -> Option<SourceTabletId> {
         transaction.carrier().filter(|stream| self.stream(*stream).is_some_and(|record| !record.left))
     }
@@ -194,7 +191,7 @@ impl State {
         self.transactions.get(id).is_some_and(|found| found.decision.is_none())
     }
 
-    /// Looks again at every undecided transaction, the oldest first.
+    /// Schedules every undecided transaction for evaluation, oldest first.
     pub(crate) fn wake_all(&mut self) {
         let undecided = self.transactions.iter().filter(|t| t.decision.is_none());
         let mut undecided: Vec<TransactionId> = undecided.map(|t| t.id).collect();
@@ -202,18 +199,18 @@ impl State {
         undecided.into_iter().for_each(|id| self.agenda.push(id));
     }
 
-    /// Looks again at those who wait for this transaction: for its writes, or for its id.
+    /// Schedules the transactions that wait for this one's writes or ID for evaluation.
     pub(super) fn wake_waiters(&mut self, id: TransactionId) {
         if !self.reused.is_empty()
             && let Some(later) = self.transactions.get(id).and_then(|found| self.reused.get_mut(&found.source.id))
         {
-            later.pass_ended(&self.transactions);
+            later.skip_ended(&self.transactions);
         }
         self.agenda.wake_waiters(id);
     }
 
-    /// The newest place at which a stream spoke of a branch: it may be forgotten only once that is acknowledged.
-    pub(super) fn mention(&mut self, id: TransactionId, stream: SourceTabletId, opened: Option<OpId>, at: OpId) {
+    /// Records the latest position at which a stream carried a record of a branch. The transaction may be evicted only once that position is acknowledged.
+    pub(super) fn record_position(&mut self, id: TransactionId, stream: SourceTabletId, opened: Option<OpId>, at: OpId) {
         let Some(transaction) = self.transactions.get_mut(id) else { return };
         let found = match opened {
             Some(opened) => transaction.branches.iter_mut().find(|b| b.stream == stream && b.opened == opened),
@@ -228,11 +225,11 @@ impl State {
                 &mut transaction.branches[last]
             }
         };
-        branch.mentioned = branch.mentioned.max(at);
+        branch.last_position = branch.last_position.max(at);
         if branch.unacknowledged {
             return;
         }
-        // One that has left acknowledges nothing any more; its branch may still turn out to be of another use of the id.
+        // A stream that has left acknowledges nothing; its branch may still turn out to belong to another use of the ID.
         if let Some(record) = self.streams.get_mut(stream.0 as usize)
             && !record.left
             && at > record.acknowledged
@@ -242,39 +239,39 @@ impl State {
         }
     }
 
-    /// Passes every place of a stream that the cut may pass, and names the transaction at the first that it may not.
+    /// Advances the cut as far as possible in one stream, and schedules the transaction that blocks it for evaluation.
     pub(super) fn advance_cut(&mut self, stream: SourceTabletId) {
         while let Some(record) = self.streams.get_mut(stream.0 as usize) {
-            let Some(&place) = record.places.front() else { return };
-            match place {
-                Place::Prepare { transaction, opened } => {
-                    record.places.pop_front();
+            let Some(&event) = record.cut_queue.front() else { return };
+            match event {
+                CutEvent::Prepare { transaction, opened } => {
+                    record.cut_queue.pop_front();
                     if let Some(found) = self.transactions.get_mut(transaction)
                         && let Some(branch) = found.branch_mut(stream, opened)
                     {
-                        branch.inside = true;
+                        branch.inside_cut = true;
                         if found.commit.is_some() {
                             self.agenda.push(transaction);
                         }
                     }
                 }
-                Place::Commit { transaction } => {
+                CutEvent::Commit { transaction } => {
                     if self.transactions.get(transaction).is_some_and(|t| t.decision.is_none()) {
                         self.agenda.push(transaction);
                         return;
                     }
-                    record.places.pop_front();
+                    record.cut_queue.pop_front();
                 }
             }
         }
     }
 
-    /// Whether the transaction's commit is the first place that the cut has not passed, in some stream.
-    pub(super) fn at_cut(&self, transaction: &Transaction) -> bool {
+    /// Whether the transaction's commit is at the front of some stream's cut queue.
+    pub(super) fn is_at_cut(&self, transaction: &Transaction) -> bool {
         transaction.branches.iter().any(|branch| {
             branch.ended
-                && self.stream(branch.stream).and_then(|s| s.places.front()).is_some_and(
-                    |place| matches!(place, Place::Commit { transaction: first } if *first == transaction.id),
+                && self.stream(branch.stream).and_then(|s| s.cut_queue.front()).is_some_and(
+                    |event| matches!(event, CutEvent::Commit { transaction: first } if *first == transaction.id),
                 )
         })
     }

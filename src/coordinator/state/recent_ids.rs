@@ -1,4 +1,4 @@
-//! The last ids of marked transactions, by hash.
+//! The hashes of the most recent IDs of marked transactions.
 
 use crate::limits::MARKER_IDS_REMEMBERED;
 use rustc_hash::FxHashSet;
@@ -14,7 +14,7 @@ pub(super) struct RecentIds {
     all: FxHashSet<u64>,
 }
 
-/// Snapshots hold it, so it never changes.
+/// Snapshots store these hashes, so this function must never change.
 fn hash(id: &str) -> u64 {
     SipHasher13::new().hash(id.as_bytes())
 }
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_id_makes_room() {
+    fn the_oldest_id_is_evicted() {
         let mut ids = RecentIds::default();
         (0..=MARKER_IDS_REMEMBERED).for_each(|n| ids.push(&n.to_string()));
         assert!(!ids.contains("0") && ids.contains("1"));

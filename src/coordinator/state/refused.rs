@@ -4,53 +4,53 @@ use crate::coordinator::log::Dispute;
 use crate::problem::{Kind, Problem};
 use crate::record::{Epoch, OpId};
 
-/// Why an input was refused. Nothing of it was taken.
+/// Why an input was refused. No part of it was applied.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Refused {
-    /// It does not follow what is held.
+    /// The report does not follow the checkpoint in the log.
     #[error("the log holds {held}, the report follows {follows}")]
     OutOfOrder {
         held: OpId,
-        /// What the report follows.
+        /// The checkpoint that the report follows.
         follows: OpId,
     },
-    /// A higher puller epoch was given out for the stream.
+    /// A higher puller epoch was assigned for the stream.
     #[error("fenced: puller epoch {held} has this stream")]
     Fenced { held: Epoch },
-    /// It cannot be true (rules "gate", "any order"): the stream stops by name.
+    /// The input is inconsistent (rules "gate", "any order"): the stream stops with an explicit error.
     #[error("{0}")]
-    Damage(String),
-    /// The same, of one transaction of a CDC service: there are ways on from it.
+    Inconsistent(String),
+    /// An inconsistency in one transaction of a CDC service, for which there are remedies.
     #[error("{0}")]
     Disputed(String, Box<Dispute>),
-    /// No such stream, or it left.
+    /// The stream is unknown, or has left.
     #[error("no stream {0} takes part: the configuration of the transaction leader does not name it")]
     UnknownStream(String),
-    /// A copy was asked for again since it was said that it may begin: the next look says from when on it may.
+    /// A copy was requested again after it was allowed to start. The next publication check determines when it may start.
     #[error("table {0} is to be copied from later on")]
-    AskedAgain(String),
-    /// Whether a copy has changes that are to be left out is known once it is done.
+    CopyRequestedAgain(String),
+    /// Whether a copy contains the changes to be omitted is not known until it is finished.
     #[error("table {0} is being copied, and its stream waits for that")]
-    StillCopied(String),
-    /// This log has not made it.
+    CopyInProgress(String),
+    /// This log did not create the slot.
     #[error("{0}; {remedy}", remedy = .0.remedy())]
     ForeignSlot(ForeignSlot),
 }
 
-/// A slot that stands at a stream's server, and that this log has not made.
+/// A slot that exists on a stream's server, but that this log did not create.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ForeignSlot {
     pub stream: String,
-    /// What stands there, for people.
+    /// A human-readable description of the slot.
     pub found: String,
-    /// The folder of this log; empty where it has none.
+    /// This log's directory; empty if it has none.
     pub data_dir: String,
-    /// No stream of this log was ever taken.
+    /// Whether no stream of this log was ever opened.
     pub is_new: bool,
 }
 
 impl std::fmt::Display for ForeignSlot {
-    /// Why the stream may not use it.
+    /// Explains why the stream may not use the slot.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { stream, found, data_dir, is_new } = self;
         let data = if data_dir.is_empty() { "its log".to_owned() } else { format!("its data in {data_dir}") };
@@ -65,7 +65,7 @@ impl ForeignSlot {
         Problem::new(Kind::SlotForeign, self.to_string()).with_remedy(self.remedy())
     }
 
-    /// What to do, the harmless first: a living untorn may own the slot.
+    /// Returns the remedies, the harmless one first, because a running untorn may own the slot.
     #[must_use]
     pub fn remedy(&self) -> String {
         format!(

@@ -1,4 +1,4 @@
-//! One transaction record: what is known of a transaction, and its life on the replica.
+//! The record of one transaction: what is known about it, and its life cycle on the replica.
 
 use crate::coordinator::log::{ApplyingFact, InvolvedStream, Outcome};
 use crate::record::{
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use std::fmt;
 
-/// A transaction's life on the replica. It is not kept: it follows from the facts and the decision.
+/// A transaction's status on the replica. It is not stored, but derived from the facts and the decision.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum TransactionStatus {
@@ -16,13 +16,13 @@ pub enum TransactionStatus {
     Created,
     /// Set by a Pending record; waits as `Created` does.
     Pending,
-    /// Set by the first Applying or Commit record; waits for its gate, and for its cut where there is no common clock.
+    /// Set by the first Applying or Commit record; waits for its gate, and for its cut if there is no common clock.
     WaitingToCommit,
     /// Set by the decision; waits for the replica tablets to apply it.
     Committed,
-    /// Set when every involved replica tablet has durably applied it; waits to be forgotten (rule "forgetting").
+    /// Set when every involved replica tablet has durably applied it; waits to be evicted (rule "forgetting").
     Applied,
-    /// Set by the decision to abort, or once every branch was rolled back; waits to be forgotten.
+    /// Set by the decision to abort, or once every branch was rolled back; waits to be evicted.
     Aborted,
 }
 
@@ -32,58 +32,57 @@ impl fmt::Display for TransactionStatus {
     }
 }
 
-/// One source tablet's part of a transaction, as far as its stream was heard.
+/// One source tablet's part of a transaction, as far as its stream has been received.
 #[derive(Clone, Debug, Default, Hash, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Branch {
     pub stream: SourceTabletId,
     /// Where it opened in the stream.
     pub opened: OpId,
-    /// The last position at which the stream spoke of it: what must be acknowledged before it may be forgotten.
-    pub mentioned: OpId,
-    /// How many Write records were taken.
+    /// The position of its last record in the stream, which must be acknowledged before it may be evicted.
+    pub last_position: OpId,
+    /// How many Write records were received.
     pub records: u64,
-    /// When it was prepared (PostgreSQL), else zero.
+    /// When it was prepared (PostgreSQL), otherwise zero.
     pub prepared_at: HybridTime,
-    /// The replica tablets that hold writes of it.
+    /// The replica tablets that store its writes.
     pub tablets: SmallVec<[ReplicaTabletId; 4]>,
-    /// What few branches have.
+    /// Fields that most branches do not need.
     pub extra: Option<Box<BranchExtra>>,
-    /// Its Applying record has arrived.
+    /// Whether its Applying record has arrived.
     pub applying: bool,
-    /// The stream carried the Created record, so it will carry the Commit or Aborted record.
+    /// Whether the stream carried the Created record, and so will carry the Commit or Aborted record.
     pub carrier: bool,
-    /// The stream has carried records of the transaction itself (Created, Commit) but none of a branch.
+    /// Whether the stream has carried only records of the transaction itself (Created, Commit), and none of a branch.
     pub bystander: bool,
-    /// Its end in the stream was heard: COMMIT PREPARED, an ordinary commit, or with a common clock the Applying record.
+    /// Whether its end has arrived in the stream: COMMIT PREPARED, an ordinary commit or, with a common clock, the Applying record.
     pub ended: bool,
-    /// Its PREPARE lies inside the cut (`release = "ordered"`), or before everything in the stream, because it was prepared
-    /// before the slot stood and came with its COMMIT PREPARED.
-    pub inside: bool,
-    /// It waits in its stream's queue of ends that are not acknowledged yet.
+    /// Whether its PREPARE is inside the cut (`release = "ordered"`), or precedes everything in the stream because it was prepared before the slot existed and arrived with its COMMIT PREPARED.
+    pub inside_cut: bool,
+    /// Whether it is in its stream's queue of positions that are not acknowledged yet.
     pub unacknowledged: bool,
 }
 
-/// What few branches have: apart, because a million branches may wait.
+/// Fields that most branches do not need. They are stored separately because a million branches may be waiting.
 #[derive(Clone, Debug, Hash, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BranchExtra {
-    /// What the source will end it by, where that is not the transaction's id.
+    /// The name under which the source will end the branch, if it differs from the transaction's ID.
     pub label: Option<Box<str>>,
     /// Earlier undecided branches of its stream that wrote one of its keys (`release = "atomic"`).
     pub after: Vec<BranchId>,
 }
 
-/// What the Commit record said.
+/// The contents of a Commit record.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommitRecord {
     /// The source's commit time; with several COMMIT PREPARED, the first one's.
     pub time: HybridTime,
-    /// Who it names; `None`: found out by discovery, or only its own stream.
+    /// The streams that it lists; `None` if they are found by discovery, or only its own stream is involved.
     pub listed: Option<Box<[InvolvedStream]>>,
-    /// Whether everyone involved is known: at once, or when discovery is over.
+    /// Whether all involved streams are known: immediately, or once discovery has finished.
     pub discovered: bool,
 }
 
-/// What was decided, and where it stands in the log.
+/// A decision, and its position in the log.
 #[derive(Clone, Copy, Debug, Hash, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decision {
     pub outcome: Outcome,
@@ -93,24 +92,24 @@ pub struct Decision {
 #[derive(Clone, Debug, Hash, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transaction {
     pub id: TransactionId,
-    /// The source's id, with the incarnation that the fold found where the source does not say it.
+    /// The source's ID. If the source does not provide the incarnation, the coordinator infers it.
     pub source: SourceTransactionId,
-    /// When the log first heard of it, by the leader's clock.
+    /// When it first appeared in the log, by the leader's clock.
     pub since: HybridTime,
-    /// A Pending record was heard.
+    /// Whether a Pending record has arrived.
     pub pending: bool,
-    /// Its parts. Seldom more than four, and while it waits often the first only.
+    /// Its branches. There are seldom more than four, and often only the first while it waits.
     pub branches: SmallVec<[Branch; 1]>,
-    /// Its Commit record, once heard.
+    /// Its Commit record, once received.
     pub commit: Option<CommitRecord>,
     /// The decision, once there is one.
     pub decision: Option<Decision>,
-    /// Every replica tablet has durably applied the decision.
+    /// Whether every replica tablet has durably applied the decision.
     pub applied: bool,
-    /// The source says that it will never commit: it waits for the decision to abort.
+    /// Whether it is known that it will never commit, so that it only waits for the decision to abort.
     pub doomed: bool,
-    /// It was committed at the source when the start fence was passed: nothing is shown before it is decided.
-    pub starts: bool,
+    /// Whether it was already committed at the source when the start fence was passed. Nothing is visible until it is decided.
+    pub in_first_cut: bool,
 }
 
 /// What a stream has carried of a transaction.
@@ -121,13 +120,13 @@ pub(super) struct Carried {
 }
 
 impl Carried {
-    pub(super) fn is_nothing(self) -> bool {
+    pub(super) fn is_empty(self) -> bool {
         self.records == 0 && !self.complete
     }
 }
 
 impl Transaction {
-    /// What a stream has carried of it.
+    /// Returns what a stream has carried of the transaction.
     pub(super) fn carried_by(&self, stream: SourceTabletId) -> Carried {
         let parts = self.branches.iter().filter(|b| b.stream == stream && !b.bystander);
         parts.fold(Carried::default(), |sum, branch| Carried {
@@ -147,7 +146,7 @@ impl Transaction {
             decision: None,
             applied: false,
             doomed: false,
-            starts: false,
+            in_first_cut: false,
         }
     }
 
@@ -165,13 +164,13 @@ impl Transaction {
         }
     }
 
-    /// The stream that will carry its Commit or Aborted record, once a Created record has said so.
+    /// Returns the stream that will carry its Commit or Aborted record, once a Created record has identified it.
     #[must_use]
     pub fn carrier(&self) -> Option<SourceTabletId> {
         self.branches.iter().find(|b| b.carrier).map(|b| b.stream)
     }
 
-    /// With a common clock: a stream whose writes leave out unchanged columns.
+    /// With a common clock: returns a stream whose writes omit unchanged columns.
     pub(crate) fn filling_stream(&self) -> Option<SourceTabletId> {
         self.branches.iter().find(|branch| !branch.after().is_empty()).map(|branch| branch.stream)
     }
@@ -181,32 +180,32 @@ impl Transaction {
         self.commit.is_none() && self.branches.iter().all(|b| b.records == 0)
     }
 
-    /// The branch that opened there.
+    /// Returns the branch that opened at this position.
     #[must_use]
     pub fn branch(&self, stream: SourceTabletId, opened: OpId) -> Option<&Branch> {
         self.branches.iter().find(|b| b.stream == stream && b.opened == opened && !b.bystander)
     }
 
-    /// The branch that opened there; begun if it is new. A stream that spoke of the transaction before has it now.
+    /// Returns the branch that opened at this position, creating it if needed. The stream's bystander entry, if any, becomes that branch.
     pub(super) fn branch_or_new(&mut self, stream: SourceTabletId, opened: OpId) -> &mut Branch {
         let known = |b: &Branch| b.stream == stream && b.opened == opened && !b.bystander;
-        let place = self.branches.iter().position(known).unwrap_or_else(|| {
-            if let Some(place) = self.branches.iter().position(|b| b.stream == stream && b.bystander) {
-                let bystander = &mut self.branches[place];
+        let index = self.branches.iter().position(known).unwrap_or_else(|| {
+            if let Some(index) = self.branches.iter().position(|b| b.stream == stream && b.bystander) {
+                let bystander = &mut self.branches[index];
                 (bystander.opened, bystander.bystander) = (opened, false);
-                return place;
+                return index;
             }
             self.branches.push(Branch::new(stream, opened));
             self.branches.len() - 1
         });
-        &mut self.branches[place]
+        &mut self.branches[index]
     }
 
     pub(super) fn branch_mut(&mut self, stream: SourceTabletId, opened: OpId) -> Option<&mut Branch> {
         self.branches.iter_mut().find(|b| b.stream == stream && b.opened == opened && !b.bystander)
     }
 
-    /// Every replica tablet that holds writes of it, in order and once.
+    /// Returns the replica tablets that store its writes, sorted and without duplicates.
     #[must_use]
     pub fn tablets(&self) -> SmallVec<[ReplicaTabletId; 8]> {
         tablets_of(self.branches.iter())
@@ -226,11 +225,11 @@ pub(super) fn tablets_of<'a>(branches: impl Iterator<Item = &'a Branch>) -> Smal
 
 impl Branch {
     pub(crate) fn new(stream: SourceTabletId, opened: OpId) -> Self {
-        Self { stream, opened, mentioned: opened, ..Self::default() }
+        Self { stream, opened, last_position: opened, ..Self::default() }
     }
 
-    /// Its stream carried some of its writes, to these tablets.
-    pub(super) fn take(&mut self, records: u64, tablets: &[ReplicaTabletId], after: &[BranchId]) {
+    /// Records that its stream carried some of its writes to these tablets.
+    pub(super) fn add_writes(&mut self, records: u64, tablets: &[ReplicaTabletId], after: &[BranchId]) {
         self.records += records;
         for tablet in tablets {
             if !self.tablets.contains(tablet) {
@@ -242,7 +241,7 @@ impl Branch {
         }
     }
 
-    /// Its Applying record has arrived. Whether that is news.
+    /// Records its Applying record. Returns whether it is the first one.
     pub(super) fn complete(&mut self, applying: &ApplyingFact) -> bool {
         if let Some(label) = applying.label.as_deref() {
             self.extra.get_or_insert_default().label = Some(label.into());
@@ -250,24 +249,24 @@ impl Branch {
         !std::mem::replace(&mut self.applying, true)
     }
 
-    /// With a common clock: its Applying record counts other writes than were taken, and so is no report.
+    /// With a common clock: whether the count in its Applying record differs from the writes received, so that the record is ignored.
     pub(super) fn is_miscounted(&self) -> bool {
         self.ended && !self.applying
     }
 
-    /// What the source will end it by, where that is not the transaction's id.
+    /// Returns the name under which the source will end the branch, if it differs from the transaction's ID.
     #[must_use]
     pub fn label(&self) -> Option<&str> {
         self.extra.as_ref()?.label.as_deref()
     }
 
-    /// Earlier undecided branches of its stream that wrote one of its keys (`release = "atomic"`).
+    /// Returns the earlier undecided branches of its stream that wrote one of its keys (`release = "atomic"`).
     #[must_use]
     pub fn after(&self) -> &[BranchId] {
         self.extra.as_ref().map_or(&[], |extra| &extra.after)
     }
 
-    /// How replica tablets call it.
+    /// Returns the ID by which replica tablets know the branch.
     #[must_use]
     pub fn id(&self) -> BranchId {
         BranchId { stream: self.stream, opened: self.opened }

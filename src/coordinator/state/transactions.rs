@@ -1,4 +1,4 @@
-//! The table of transaction records: found by untorn's number or by the source's id, at a few bytes an index entry.
+//! The table of transaction records, indexed by untorn's ID and by the source's ID, at a few bytes per index entry.
 
 use super::Transaction;
 use crate::record::{HybridTime, SourceTransactionId, TransactionId};
@@ -9,11 +9,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::hash::{Hash, Hasher};
 
-/// Records a chunk of the arena holds. The arena grows by chunks and never by copying itself, because a million waiting
-/// transactions must not cost the memory of two.
+/// The number of records per arena chunk. The arena grows by adding chunks and never by reallocating, so that a million waiting transactions do not need the memory of two million.
 const CHUNK: usize = 1024;
 
-/// Every transaction that the fold holds open.
+/// Every transaction that has not been evicted.
 #[derive(Clone, Default)]
 pub struct Transactions {
     chunks: Vec<Vec<Option<Transaction>>>,
@@ -33,7 +32,7 @@ fn slot(chunks: &[Vec<Option<Transaction>>], at: u32) -> Option<&Transaction> {
     chunks.get(at as usize / CHUNK)?.get(at as usize % CHUNK)?.as_ref()
 }
 
-/// Hashes of the records behind the slots, for tables that move their entries.
+/// Hashes the record in a slot, for when a hash table rehashes its entries.
 fn id_hash(chunks: &[Vec<Option<Transaction>>], at: u32) -> u64 {
     slot(chunks, at).map_or(0, |t| hash(&t.id.0))
 }
@@ -43,19 +42,17 @@ fn source_hash(chunks: &[Vec<Option<Transaction>>], at: u32) -> u64 {
 }
 
 impl Transactions {
-    /// How many there are.
     #[must_use]
     pub fn len(&self) -> usize {
         self.by_id.len()
     }
 
-    /// Whether there are none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.by_id.is_empty()
     }
 
-    /// The record of a number.
+    /// Returns the record with this ID.
     #[must_use]
     pub fn get(&self, id: TransactionId) -> Option<&Transaction> {
         let at = self.by_id.find(hash(&id.0), |&at| slot(&self.chunks, at).is_some_and(|t| t.id == id))?;
@@ -68,7 +65,7 @@ impl Transactions {
         self.chunks.get_mut(at as usize / CHUNK)?.get_mut(at as usize % CHUNK)?.as_mut()
     }
 
-    /// The number of exactly this id and incarnation.
+    /// Returns the ID of the transaction with exactly this source ID and incarnation.
     #[must_use]
     pub fn find(&self, source: &SourceTransactionId) -> Option<TransactionId> {
         let found =
@@ -76,7 +73,7 @@ impl Transactions {
         found.and_then(|&at| slot(&self.chunks, at)).map(|t| t.id)
     }
 
-    /// Adds a record under the next number.
+    /// Adds a record under the next ID.
     pub(super) fn create(&mut self, source: SourceTransactionId, since: HybridTime) -> TransactionId {
         self.next += 1;
         let id = TransactionId(self.next);
@@ -100,7 +97,7 @@ impl Transactions {
         self.by_source.insert_unique(source, at, |&at| source_hash(chunks, at));
     }
 
-    /// Takes a record out.
+    /// Removes a record and returns it.
     pub(crate) fn remove(&mut self, id: TransactionId) -> Option<Transaction> {
         let chunks = &self.chunks;
         let entry = self.by_id.find_entry(hash(&id.0), |&at| slot(chunks, at).is_some_and(|t| t.id == id)).ok()?;
@@ -113,12 +110,12 @@ impl Transactions {
         self.chunks[at as usize / CHUNK][at as usize % CHUNK].take()
     }
 
-    /// Every record, in no promised order: sort what must be told.
+    /// Returns every record, in unspecified order. Callers must sort if the order can affect an output.
     pub fn iter(&self) -> impl Iterator<Item = &Transaction> {
         self.chunks.iter().flatten().flatten()
     }
 
-    /// Every record by its number: equal tables give the same, whatever the arena looks like.
+    /// Returns every record sorted by ID, so that equal tables give the same result regardless of the arena's layout.
     fn in_order(&self) -> Vec<&Transaction> {
         let mut all: Vec<_> = self.iter().collect();
         all.sort_unstable_by_key(|t| t.id);
@@ -126,7 +123,7 @@ impl Transactions {
     }
 }
 
-/// What it holds, whatever the arena looks like by now.
+/// Prints the contents, independently of the arena's layout.
 impl fmt::Debug for Transactions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let all: BTreeMap<TransactionId, &Transaction> = self.iter().map(|t| (t.id, t)).collect();

@@ -1,4 +1,4 @@
-//! What a router remembers of branches, between runs.
+//! The state of branches that a router retains between runs.
 
 use crate::coordinator::{ApplyingFact, Fact};
 use crate::limits::APPLIED_BRANCHES_REMEMBERED;
@@ -7,31 +7,30 @@ use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 use std::collections::VecDeque;
 
-/// A branch that still takes records.
+/// A branch that still accepts records.
 #[derive(Debug)]
 pub(super) struct RoutedBranch {
     pub(super) opened: OpId,
-    /// See [`crate::record::BranchWrites::number`].
-    pub(super) number: u32,
-    /// Records of this run that no fact has said yet.
+    /// See [`crate::record::BranchWrites::xid`].
+    pub(super) xid: u32,
+    /// The number of records in this run that no fact covers yet.
     pub(super) records: u64,
-    /// Tablets that they went to.
+    /// The tablets that those records went to.
     pub(super) tablets: SmallVec<[ReplicaTabletId; 4]>,
-    /// Where its writes of this run stand: tablet and place among that tablet's branches.
-    pub(super) places: SmallVec<[(usize, usize); 4]>,
-    /// The run that `places` belongs to.
+    /// Where its writes in this run are: the tablet's index, and the index among that tablet's branches.
+    pub(super) locations: SmallVec<[(usize, usize); 4]>,
+    /// The run that `locations` belongs to.
     pub(super) run: u64,
-    /// All its records so far, unless it was open before the stream was.
+    /// The total number of its records; `None` if the branch was already open when the stream was opened.
     pub(super) total: Option<u64>,
-    /// It waits for every earlier branch: some of its records were stored before a crash, and their keys are not compared again;
-    /// or, with a common clock, some leave out unchanged columns.
+    /// Whether it waits for every earlier branch: either some of its records were stored before a crash, and their keys are not compared again, or (with a common clock) some omit unchanged columns.
     pub(super) follows_all: bool,
 }
 
 impl RoutedBranch {
     pub(super) fn at(opened: OpId) -> Self {
         let (tablets, places) = (SmallVec::new(), SmallVec::new());
-        Self { opened, number: 0, records: 0, tablets, places, run: 0, total: None, follows_all: false }
+        Self { opened, xid: 0, records: 0, tablets, locations: places, run: 0, total: None, follows_all: false }
     }
 
     pub(super) fn fact(
@@ -52,7 +51,7 @@ impl RoutedBranch {
     }
 }
 
-/// The branches of which this stream carried the Applying record last: it may come again, and then names the same one.
+/// The most recent branches whose Applying record this stream carried. If the record is repeated, it refers to the same branch.
 #[derive(Debug, Default)]
 pub(super) struct AppliedBranches {
     pub(super) opened: FxHashMap<SourceTransactionId, OpId>,

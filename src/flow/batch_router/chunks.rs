@@ -1,4 +1,4 @@
-//! Chunks of transactions that have not ended: routed and numbered at each tablet, then adopted by name or dropped.
+//! Chunks of unfinished transactions: they are routed and numbered per tablet, then adopted by reference or dropped.
 
 use super::branches::RoutedBranch;
 use super::{BatchRouter, NO_TABLETS};
@@ -7,21 +7,20 @@ use crate::record::{
     Row, StagedChunk, Write, WriteOp,
 };
 
-/// A chunk, ready to go out.
+/// A chunk, ready to be sent.
 #[derive(Debug, Default, PartialEq)]
 pub struct RoutedChunk {
-    /// What each tablet is to stage.
+    /// The batch that each tablet must stage.
     pub parts: Vec<(ReplicaTabletId, ChunkBatch)>,
-    /// What is to be asked first: the row of the chunk's first write is to be filled, at this tablet. Not before
-    /// everything that was taken in until then is stored.
+    /// A request to send first, to this tablet, to fill in the row of the chunk's first write. It must not be sent until everything received before the chunk is stored.
     pub fill: Option<(ReplicaTabletId, FillRequest)>,
-    /// The part that the chunk's first write is in.
+    /// The index of the part that contains the chunk's first write.
     first: usize,
 }
 
 impl RoutedChunk {
-    /// The answer: the row of the first write.
-    pub fn filled(&mut self, filled: Row) {
+    /// Sets the row of the first write from the response to the fill request.
+    pub fn set_filled_row(&mut self, filled: Row) {
         let write = self.parts.get_mut(self.first).and_then(|(_, part)| part.writes.first_mut());
         if let Some(Write { op: WriteOp::Put { row, fill_from, .. }, .. }) = write {
             *row = filled;
@@ -31,10 +30,10 @@ impl RoutedChunk {
 }
 
 impl BatchRouter {
-    /// Routes a chunk of a transaction that has not ended.
+    /// Routes a chunk of an unfinished transaction.
     ///
     /// # Errors
-    /// As [`BatchRouter::push`].
+    /// The same as for [`BatchRouter::push`].
     pub fn chunk(&mut self, mut chunk: StagedChunk) -> Result<RoutedChunk, String> {
         let fill = self.fill_request(&mut chunk)?;
         let mut first_at = None;
@@ -59,8 +58,8 @@ impl BatchRouter {
                 first = parts.len();
             }
             *number += 1;
-            // What was gathered for it goes out with this position or a later one.
-            let follows = if tablet.branches.is_empty() { tablet.mark } else { self.gathering.upto };
+            // The writes accumulated for this tablet will be sent with this position or a later one.
+            let follows = if tablet.branches.is_empty() { tablet.watermark } else { self.gathering.upto };
             let batch = ChunkBatch {
                 stream: self.stream,
                 owner: self.owner,
@@ -78,12 +77,12 @@ impl BatchRouter {
         Ok(RoutedChunk { parts, fill, first })
     }
 
-    /// Which tablets staged chunks that go nowhere.
+    /// Returns drop requests for the tablets that staged these chunks.
     pub fn dropped(&mut self, dropped: DroppedChunks) -> Vec<(ReplicaTabletId, DropChunks)> {
         let DroppedChunks { connection, xid, sub_xid } = dropped;
         let numbers = match sub_xid {
             None => self.chunks.remove(&(connection, xid)),
-            // Its numbers stay taken.
+            // The transaction continues, so its chunk numbers stay in use.
             Some(_) => self.chunks.get(&(connection, xid)).cloned(),
         };
         let drop = self.drop_chunks(dropped);
@@ -91,21 +90,19 @@ impl BatchRouter {
         tablets.filter(|(_, last_chunk)| *last_chunk > 0).map(|(tablet, _)| (tablet.id, drop)).collect()
     }
 
-    /// As [`BatchRouter::dropped`], of chunks that came again: since the last time, what they belong to was found to be stored
-    /// at these tablets already.
-    pub fn take_came_again(&mut self) -> Vec<(ReplicaTabletId, DropChunks)> {
-        std::mem::take(&mut self.came_again)
+    /// Like [`BatchRouter::dropped`], for repeated chunks: those whose transaction was found, since the last call, to be stored at these tablets already.
+    pub fn take_repeated_chunks(&mut self) -> Vec<(ReplicaTabletId, DropChunks)> {
+        std::mem::take(&mut self.repeated_chunks)
     }
 
     fn drop_chunks(&self, dropped: DroppedChunks) -> DropChunks {
         DropChunks { stream: self.stream, owner: self.owner, puller: self.puller, dropped }
     }
 
-    /// What is to be asked before a chunk can be staged whose first write changed its key and not all of its cells.
+    /// Returns the request to send before staging a chunk whose first write changed its key and omits unchanged cells.
     fn fill_request(&self, chunk: &mut StagedChunk) -> Result<Option<(ReplicaTabletId, FillRequest)>, String> {
         if self.tablets.len() == 1 {
-            // The row does not leave its tablet, which fills it when it is applied. A PostgreSQL server as the replica keeps
-            // no earlier rows where they could be asked for.
+            // The row stays on its tablet, which fills it in when it is applied. A PostgreSQL replica stores no earlier rows that could be requested.
             return Ok(None);
         }
         let rolled_back = std::mem::take(&mut chunk.rolled_back);
@@ -114,7 +111,7 @@ impl BatchRouter {
             return Ok(None);
         };
         let Some(from) = fill_from.take() else { return Ok(None) };
-        let holder = self.router.route(*table, &from).ok_or(NO_TABLETS)?;
+        let tablet = self.router.route(*table, &from).ok_or(NO_TABLETS)?;
         let request = FillRequest {
             stream: self.stream,
             owner: self.owner,
@@ -128,10 +125,10 @@ impl BatchRouter {
             from,
             row: row.clone(),
         };
-        Ok(Some((holder, request)))
+        Ok(Some((tablet, request)))
     }
 
-    /// Chunks of a transaction take their place: its branch opens with them.
+    /// Adopts a transaction's chunks as the start of its branch.
     pub(super) fn adopt(&mut self, origin: ChunkOrigin) -> Result<(), String> {
         let numbers = self.chunks.remove(&(origin.connection, origin.xid)).unwrap_or_default();
         if self.open.contains_key(&origin.transaction) {
@@ -149,22 +146,22 @@ impl BatchRouter {
             }
             tablet.touched = true;
             branch.tablets.push(tablet.id);
-            if tablet.mark >= origin.opened {
-                // Stored before a crash, in one atomic batch with the end of the transaction: nothing adopts them twice.
+            if tablet.watermark >= origin.opened {
+                // Stored before a crash, atomically with the end of the transaction, so the chunks must not be adopted again.
                 branch.follows_all = self.report_conflicts;
-                self.came_again.push((tablet.id, drop));
+                self.repeated_chunks.push((tablet.id, drop));
                 continue;
             }
-            branch.places.push((index, tablet.branches.len()));
+            branch.locations.push((index, tablet.branches.len()));
             let adopt = Adopt {
                 connection: origin.connection,
                 xid: origin.xid,
                 rolled_back: origin.rolled_back.clone(),
                 last_chunk,
             };
-            tablet.branches.push(BranchWrites { branch: id, number: 0, writes: Vec::new(), adopt: Some(adopt) });
+            tablet.branches.push(BranchWrites { branch: id, xid: 0, writes: Vec::new(), adopt: Some(adopt) });
         }
-        self.gathering.unsaid.push(origin.transaction.clone());
+        self.gathering.unreported.push(origin.transaction.clone());
         self.open.insert(origin.transaction, branch);
         Ok(())
     }

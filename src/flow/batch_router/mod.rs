@@ -1,11 +1,11 @@
-//! From what a stream yields to what each replica tablet stores and what the log is told.
+//! Turns a stream's records into batches for the replica tablets and reports for the transaction log.
 
 mod branches;
 mod chunks;
 
 pub use chunks::RoutedChunk;
 
-use crate::coordinator::{ApplyingFact, Fact, InvolvedStream, Involvement, Report, TabletMap, Terms, ways_on};
+use crate::coordinator::{ApplyingFact, Fact, InvolvedStream, Involvement, Report, TabletMap, StreamTerms, dispute_remedies};
 use crate::planted::{Bug, planted};
 use crate::problem::Problem;
 use crate::record::{
@@ -17,47 +17,47 @@ use branches::{AppliedBranches, RoutedBranch};
 use rustc_hash::FxHashMap;
 use std::collections::BTreeMap;
 
-/// What a router must know when its stream opens.
+/// What a router needs when its stream opens.
 #[derive(Clone, Debug)]
 pub struct Opening {
-    /// The log's number of the stream.
+    /// The stream's ID in the log.
     pub stream: SourceTabletId,
     pub owner: Epoch,
     pub puller: Epoch,
     /// The key → tablet map.
     pub map: TabletMap,
-    /// Whether tablets are to answer conflicts (`release = "atomic"`).
+    /// Whether tablets must report conflicts (`release = "atomic"`).
     pub report_conflicts: bool,
-    /// The numbers of all streams, by the names that Commit records may use.
+    /// The IDs of all streams, by the names that Commit records may use.
     pub streams: BTreeMap<String, SourceTabletId>,
     /// The checkpoint that the first report follows.
     pub checkpoint: OpId,
-    /// Branches that were reported and still take records: transaction and where each opened.
+    /// Branches that were reported and still accept records, as their transaction and opening position.
     pub open: Vec<(SourceTransactionId, OpId)>,
-    /// Branches whose Applying record may come again, as it may from a source that names a branch by its transaction.
+    /// Branches whose Applying record may be repeated, which can happen if the source identifies a branch by its transaction.
     pub applied: Vec<(SourceTransactionId, OpId)>,
-    /// What each tablet holds of this stream. It may lie above the checkpoint, after a crash between the two.
-    pub marks: Vec<(ReplicaTabletId, OpId)>,
-    /// Of a source with a common clock.
-    pub terms: Option<Terms>,
+    /// Each tablet's watermark for this stream. It may be after the checkpoint, following a crash between storing and reporting.
+    pub watermarks: Vec<(ReplicaTabletId, OpId)>,
+    /// Set for a source with a common clock.
+    pub terms: Option<StreamTerms>,
 }
 
-/// Why nothing can be routed.
+/// The error message for an empty map.
 const NO_TABLETS: &str = "the log's map names no replica tablets";
 
-/// A run of a stream, ready to go out: first the parts to their tablets, then, when all are durable, the report.
+/// A run of a stream, ready to be sent: first the parts to their tablets and then, when all are durable, the report.
 #[derive(Debug, Default, PartialEq)]
 pub struct RoutedRun {
-    /// What each tablet is to store. A tablet that holds all of its writes already is not here.
+    /// The batch that each tablet must store. Tablets that already have all of their writes are omitted.
     pub parts: Vec<(ReplicaTabletId, ProvisionalBatch)>,
-    /// What the log is told then; `acknowledged` is filled in by whoever sends it.
+    /// The report for the log; the sender fills in `acknowledged`.
     pub report: Report,
-    /// About how many bytes it takes in memory.
+    /// The run's approximate size in memory.
     pub bytes: usize,
 }
 
 impl RoutedRun {
-    /// Adds what a tablet answered about earlier branches that wrote the same keys.
+    /// Adds the conflicts that a tablet reported: earlier branches that wrote the same keys.
     pub fn add_conflicts(&mut self, conflicts: Vec<Conflict>) {
         if conflicts.is_empty() {
             return;
@@ -78,8 +78,7 @@ impl RoutedRun {
     }
 }
 
-/// Gathers a stream's batches until they are taken. So while one run is being stored, everything that comes makes up the
-/// next, and a slow log or tablet makes batches larger instead of more.
+/// Accumulates a stream's batches until they are taken. Everything that arrives while one run is being stored forms the next run, so a slow log or tablet makes batches larger rather than more numerous.
 #[derive(Debug)]
 pub struct BatchRouter {
     stream: SourceTabletId,
@@ -90,51 +89,51 @@ pub struct BatchRouter {
     streams: BTreeMap<String, SourceTabletId>,
     tablets: Vec<RoutedTablet>,
     index: FxHashMap<ReplicaTabletId, usize>,
-    /// Branches that still take records.
+    /// Branches that still accept records.
     open: FxHashMap<SourceTransactionId, RoutedBranch>,
     applied: AppliedBranches,
-    /// Last chunk's number at each tablet, by connection and transaction.
+    /// The number of the last chunk at each tablet, by connection and transaction.
     chunks: FxHashMap<(u64, u32), Vec<u64>>,
-    /// Chunks that nothing adopts, because they were stored before, and where they are.
-    came_again: Vec<(ReplicaTabletId, DropChunks)>,
-    /// Names of tables, for people.
+    /// Chunks that will not be adopted because their transaction was stored earlier, and their tablets.
+    repeated_chunks: Vec<(ReplicaTabletId, DropChunks)>,
+    /// Table names, for messages.
     names: FxHashMap<TableId, String>,
     /// The checkpoint that the next report follows.
     follows: OpId,
     /// The last record's position.
     last: OpId,
     gathering: GatheringRun,
-    /// Numbers of transactions whose branches open in the batch that is being taken in, the next one last.
-    numbers: Vec<(OpId, u32)>,
-    terms: Option<Terms>,
-    /// Positions that the batch in work has left out so far, within its terms.
+    /// The xids of the transactions whose branches open in the current batch, in reverse order.
+    xids: Vec<(OpId, u32)>,
+    terms: Option<StreamTerms>,
+    /// How many positions the current batch has skipped so far, counting only gaps within one term of `OpId`.
     skipped: u64,
 }
 
-/// One replica tablet as this stream sees it.
+/// The router's state for one replica tablet.
 #[derive(Debug)]
 struct RoutedTablet {
     id: ReplicaTabletId,
-    /// What it will hold once everything that was taken is stored.
-    mark: OpId,
-    /// Whether this run has writes for it, stored now or before.
+    /// The tablet's watermark once all runs taken so far are stored.
+    watermark: OpId,
+    /// Whether this run has writes for the tablet, whether stored now or earlier.
     touched: bool,
     branches: Vec<BranchWrites>,
 }
 
-/// What came since the last run was taken.
+/// What has arrived since the last run was taken.
 #[derive(Debug, Default)]
 struct GatheringRun {
     /// The number of this run.
     run: u64,
-    anything: bool,
+    has_content: bool,
     facts: Vec<Fact>,
-    /// Transactions with records that no fact has said yet, in the order of their first one.
-    unsaid: Vec<SourceTransactionId>,
+    /// Transactions with records that no fact covers yet, in the order of their first record.
+    unreported: Vec<SourceTransactionId>,
     schemas: Vec<TableSchema>,
     safe_time: Option<HybridTime>,
     last_commit: Option<crate::record::LastCommit>,
-    /// Where branches opened that the source rolled back.
+    /// The opening positions of branches that the source rolled back.
     rolled_back: Vec<OpId>,
     upto: OpId,
     head: OpId,
@@ -142,17 +141,17 @@ struct GatheringRun {
 }
 
 impl BatchRouter {
-    /// For a stream that opens. Its tablets are the map's; one without a mark holds nothing yet.
+    /// Creates a router for a newly opened stream, with the map's tablets. A tablet without a watermark has stored nothing yet.
     #[must_use]
     pub fn new(opening: Opening) -> Self {
-        let marks: FxHashMap<_, _> = opening.marks.into_iter().collect();
+        let watermarks: FxHashMap<_, _> = opening.watermarks.into_iter().collect();
         let tablets: Vec<_> = opening
             .map
             .tablets
             .iter()
             .map(|t| RoutedTablet {
                 id: t.id,
-                mark: marks.get(&t.id).copied().unwrap_or(OpId::ZERO),
+                watermark: watermarks.get(&t.id).copied().unwrap_or(OpId::ZERO),
                 touched: false,
                 branches: Vec::new(),
             })
@@ -171,26 +170,26 @@ impl BatchRouter {
             open: opening.open.into_iter().map(|(t, opened)| (t, RoutedBranch::at(opened))).collect(),
             applied,
             chunks: FxHashMap::default(),
-            came_again: Vec::new(),
+            repeated_chunks: Vec::new(),
             names: FxHashMap::default(),
             follows: opening.checkpoint,
             last: opening.checkpoint,
             gathering: GatheringRun { run: 1, upto: opening.checkpoint, ..GatheringRun::default() },
-            numbers: Vec::new(),
+            xids: Vec::new(),
             terms: opening.terms,
             skipped: 0,
         }
     }
 
-    /// Takes a batch in.
+    /// Adds a batch to the current run.
     ///
     /// # Errors
-    /// Why the stream must stop: the batch says what cannot be true, or what this replica cannot do.
+    /// The batch is inconsistent, or needs something that this replica cannot do. The stream must stop.
     pub fn push(&mut self, batch: SourceBatch) -> Result<(), Problem> {
         if batch.upto < self.gathering.upto {
             return Err(format!("the stream went back from {} to {}", self.gathering.upto, batch.upto).into());
         }
-        self.gathering.anything |= batch.upto > self.gathering.upto
+        self.gathering.has_content |= batch.upto > self.gathering.upto
             || batch.head > self.gathering.head
             || !batch.records.is_empty()
             || !batch.adopted.is_empty();
@@ -198,8 +197,8 @@ impl BatchRouter {
         for origin in batch.adopted {
             self.adopt(origin)?;
         }
-        self.numbers = batch.numbers;
-        self.numbers.reverse();
+        self.xids = batch.xids;
+        self.xids.reverse();
         let records = batch.records.len() as u64;
         self.skipped = 0;
         for (at, record) in batch.records {
@@ -213,7 +212,7 @@ impl BatchRouter {
             if self.terms.is_some() && at.term == self.last.term {
                 self.skipped += (at.index - self.last.index).saturating_sub(1);
                 if (1..=records).contains(&self.skipped) {
-                    self.check_none_left_out(at, &record)?;
+                    self.check_no_writes_omitted(at, &record)?;
                 }
             }
             self.record(at, record)?;
@@ -226,20 +225,19 @@ impl BatchRouter {
         Ok(())
     }
 
-    /// Writes that a batch leaves out can only come in their place if nothing behind them is stored. So where positions are
-    /// missing, an Applying record's count is compared here, before the log does it.
-    fn check_none_left_out(&self, at: OpId, record: &Record) -> Result<(), Problem> {
+    /// Writes that a batch omits can be resent at their positions only if nothing after them is stored. So if positions are missing, an Applying record's count is checked here, before the log checks it.
+    fn check_no_writes_omitted(&self, at: OpId, record: &Record) -> Result<(), Problem> {
         let (Record::Applying { transaction, records: Some(counted), .. }, Some(terms)) = (record, &self.terms) else {
             return Ok(());
         };
-        let taken = match self.open.get(transaction) {
+        let received = match self.open.get(transaction) {
             Some(branch) => branch.total,
             None => self.applied.opened(transaction).is_none().then_some(0),
         };
-        let is_short = |taken: &u64| (1..=self.skipped).contains(&counted.saturating_sub(*taken));
-        match taken.filter(is_short) {
-            Some(taken) if terms.safe_time >= terms.copied_at && !terms.given_up.contains(transaction) => {
-                let what = format!("counts {counted} writes of transaction {transaction}, but {taken} came");
+        let is_short = |received: &u64| (1..=self.skipped).contains(&counted.saturating_sub(*received));
+        match received.filter(is_short) {
+            Some(received) if terms.safe_time >= terms.copied_at && !terms.skipped.contains(transaction) => {
+                let what = format!("counts {counted} writes of transaction {transaction}, but {received} came");
                 Err(self.miscounted(at, transaction, &what))
             }
             _ => Ok(()),
@@ -251,49 +249,49 @@ impl BatchRouter {
         Problem::from(format!(
             "stream {name}: the record at {at} {what} (rule \"counts\"); nothing of that answer was taken"
         ))
-        .with_remedy(format!("fix the service and run `untorn retry`, {}", ways_on(name, transaction)))
-        .of_transaction(transaction)
+        .with_remedy(format!("fix the service and run `untorn retry`, {}", dispute_remedies(name, transaction)))
+        .with_transaction(transaction)
     }
 
-    /// Records may name these streams, too.
-    pub fn learn(&mut self, streams: Vec<(String, SourceTabletId)>) {
+    /// Adds streams that records may refer to.
+    pub fn add_streams(&mut self, streams: Vec<(String, SourceTabletId)>) {
         self.streams.extend(streams);
     }
 
-    /// The source does not know these transactions as running, and the stream has passed the position where it said so.
+    /// Reports that these transactions are not running at the source, as of a position that the stream has passed.
     pub fn push_not_running(&mut self, transactions: Vec<SourceTransactionId>) {
-        self.gathering.anything = true;
+        self.gathering.has_content = true;
         self.gathering.facts.push(Fact::NotRunning { transactions });
     }
 
-    /// Asks for a report although nothing came: what was acknowledged has moved.
-    pub fn push_nothing(&mut self) {
-        self.gathering.anything = true;
+    /// Forces a report although nothing arrived, because the acknowledged position has advanced.
+    pub fn force_report(&mut self) {
+        self.gathering.has_content = true;
     }
 
-    /// How far the stream has come, counting keepalives.
+    /// Returns the position that the stream has reached, including keepalives.
     #[must_use]
-    pub fn passed(&self) -> OpId {
+    pub fn reached(&self) -> OpId {
         self.gathering.upto.max(self.gathering.head)
     }
-    /// Whether everything was taken.
+    /// Whether there is nothing to take.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        !self.gathering.anything
+        !self.gathering.has_content
     }
 
-    /// Bytes gathered and not taken yet.
+    /// Returns the bytes accumulated since the last run was taken.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.gathering.bytes
     }
 
-    /// Everything gathered, if there is anything.
+    /// Takes the accumulated run, if there is one.
     pub fn take(&mut self) -> Option<RoutedRun> {
-        if !self.gathering.anything {
+        if !self.gathering.has_content {
             return None;
         }
-        for transaction in std::mem::take(&mut self.gathering.unsaid) {
+        for transaction in std::mem::take(&mut self.gathering.unreported) {
             if let Some(branch) = self.open.get_mut(&transaction)
                 && branch.run == self.gathering.run
                 && (branch.records > 0 || !branch.tablets.is_empty())
@@ -304,35 +302,35 @@ impl BatchRouter {
         }
         let GatheringRun { run, mut facts, schemas, safe_time, last_commit, rolled_back, upto, head, bytes, .. } =
             std::mem::take(&mut self.gathering);
-        // A run that does not move the stream goes to no tablet: shapes wait for one that does.
+        // A run that does not advance the stream is sent to no tablet, so its schemas wait for one that does.
         let (schemas, waiting) = if upto > self.follows { (schemas, Vec::new()) } else { (Vec::new(), schemas) };
         self.gathering.schemas = waiting;
-        // One SafeTime record says what all earlier ones of the run said, and everything before it is in the same entry.
+        // The last SafeTime record subsumes the run's earlier ones, and everything before it is in the same entry.
         facts.extend(safe_time.map(|time| Fact::SafeTime { time }));
         facts.extend(last_commit.map(Fact::LastCommit));
         let mut parts = Vec::new();
         let mut stored = Vec::new();
         for tablet in &mut self.tablets {
             let branches = std::mem::take(&mut tablet.branches);
-            let says_anything = !branches.is_empty() || !schemas.is_empty() || !rolled_back.is_empty();
-            if says_anything && tablet.mark < upto {
+            let has_content = !branches.is_empty() || !schemas.is_empty() || !rolled_back.is_empty();
+            if has_content && tablet.watermark < upto {
                 let batch = ProvisionalBatch {
                     stream: self.stream,
                     owner: self.owner,
                     puller: self.puller,
-                    follows: tablet.mark,
+                    follows: tablet.watermark,
                     upto,
                     schemas: schemas.clone(),
                     branches,
                     rolled_back: rolled_back.clone(),
                     report_conflicts: self.report_conflicts,
                 };
-                tablet.mark = upto;
+                tablet.watermark = upto;
                 parts.push((tablet.id, batch));
             }
             if std::mem::take(&mut tablet.touched) {
-                // Where all of the run's writes were stored before, the tablet may hold less than `upto`.
-                stored.push((tablet.id, tablet.mark.min(upto)));
+                // If all of the run's writes were stored earlier, the tablet's watermark may be less than `upto`.
+                stored.push((tablet.id, tablet.watermark.min(upto)));
             }
         }
         let report = Report {
@@ -340,7 +338,7 @@ impl BatchRouter {
             puller: self.puller,
             follows: std::mem::replace(&mut self.follows, upto),
             upto,
-            // A keepalive that lies behind the records says nothing.
+            // A keepalive that is not after the records adds no information.
             head: if head > upto { head } else { OpId::ZERO },
             acknowledged: OpId::ZERO,
             stored,
@@ -399,7 +397,7 @@ impl BatchRouter {
             Record::Split { children } => {
                 let children = children
                     .iter()
-                    .map(|child| self.stream_number(child, "was split into"))
+                    .map(|child| self.stream_id(child, "was split into"))
                     .collect::<Result<_, _>>()?;
                 self.gathering.facts.push(Fact::Split { children, at });
             }
@@ -410,13 +408,13 @@ impl BatchRouter {
     fn write(&mut self, transaction: SourceTransactionId, mut write: Write) -> Result<(), String> {
         let target = self.target(&mut write)?;
         let run = self.gathering.run;
-        let unsaid = &mut self.gathering.unsaid;
+        let unreported = &mut self.gathering.unreported;
         let branch = match self.open.entry(transaction) {
             std::collections::hash_map::Entry::Occupied(mut entry) => {
                 if entry.get().run != run {
-                    unsaid.push(entry.key().clone());
+                    unreported.push(entry.key().clone());
                     entry.get_mut().run = run;
-                    entry.get_mut().places.clear();
+                    entry.get_mut().locations.clear();
                 }
                 entry.into_mut()
             }
@@ -425,18 +423,18 @@ impl BatchRouter {
                     let transaction = entry.into_key();
                     let what = format!("a write of transaction {transaction} came after its Applying record");
                     return match &self.terms {
-                        Some(terms) if terms.given_up.contains(&transaction) => Ok(()),
+                        Some(terms) if terms.skipped.contains(&transaction) => Ok(()),
                         Some(_) => {
                             Err(self.miscounted(write.at, &transaction, &format!("is late: {what}")).to_string())
                         }
                         None => Err(what),
                     };
                 }
-                unsaid.push(entry.key().clone());
+                unreported.push(entry.key().clone());
                 let mut branch = RoutedBranch::at(write.at);
                 (branch.run, branch.total) = (run, Some(0));
-                while let Some((opened, number)) = self.numbers.pop_if(|(opened, _)| *opened <= write.at) {
-                    branch.number = if opened == write.at { number } else { 0 };
+                while let Some((opened, xid)) = self.xids.pop_if(|(opened, _)| *opened <= write.at) {
+                    branch.xid = if opened == write.at { xid } else { 0 };
                 }
                 entry.insert(branch)
             }
@@ -451,22 +449,22 @@ impl BatchRouter {
         let stored_before = match target {
             Some(1) if planted(Bug::SecondTabletsWritesLost) && branch.records == 3 => false,
             Some(index) => {
-                self.tablets[index].take_write(index, id, branch, write);
-                at <= self.tablets[index].mark
+                self.tablets[index].add_write(index, id, branch, write);
+                at <= self.tablets[index].watermark
             }
             None => {
                 let all = if planted(Bug::TruncateToOneTablet) { 1 } else { self.tablets.len() };
                 for (index, tablet) in self.tablets.iter_mut().enumerate().take(all) {
-                    tablet.take_write(index, id, branch, write.clone());
+                    tablet.add_write(index, id, branch, write.clone());
                 }
-                self.tablets.iter().any(|tablet| at <= tablet.mark)
+                self.tablets.iter().any(|tablet| at <= tablet.watermark)
             }
         };
         branch.follows_all |= stored_before && self.report_conflicts;
         Ok(())
     }
 
-    /// The tablet that a write goes to; `None` is all of them.
+    /// Returns the index of the tablet that a write goes to, or `None` for all tablets.
     fn target(&self, write: &mut Write) -> Result<Option<usize>, String> {
         let route = |key: &Key| {
             let tablet = self.router.route(write.table, key).and_then(|id| self.index.get(&id).copied());
@@ -494,7 +492,7 @@ impl BatchRouter {
         }
     }
 
-    /// Says what was taken of a transaction's branch, before a record that ends it.
+    /// Reports the records received for a transaction's branch, before a record that ends it.
     fn push_branch_fact(&mut self, transaction: &SourceTransactionId) {
         if let Some(branch) = self.open.get_mut(transaction)
             && branch.records > 0
@@ -511,7 +509,7 @@ impl BatchRouter {
             Involved::Listed(tablets) => {
                 let streams = tablets.into_iter().map(|tablet| {
                     let stream =
-                        self.stream_number(&tablet.tablet, format_args!("transaction {transaction} wrote to"))?;
+                        self.stream_id(&tablet.tablet, format_args!("transaction {transaction} wrote to"))?;
                     Ok(InvolvedStream { stream, records: tablet.records })
                 });
                 Involvement::Listed(streams.collect::<Result<_, String>>()?)
@@ -519,7 +517,7 @@ impl BatchRouter {
         })
     }
 
-    fn stream_number(&self, name: &str, what: impl std::fmt::Display) -> Result<SourceTabletId, String> {
+    fn stream_id(&self, name: &str, what: impl std::fmt::Display) -> Result<SourceTabletId, String> {
         self.streams.get(name).copied().ok_or_else(|| {
             format!("{what} source tablet {name:?}, which is not in the configuration; add it to [[source.tablets]]")
         })
@@ -527,20 +525,20 @@ impl BatchRouter {
 }
 
 impl RoutedTablet {
-    /// Takes a write of a branch, unless it was stored before.
-    fn take_write(&mut self, index: usize, id: BranchId, branch: &mut RoutedBranch, write: Write) {
+    /// Adds a write of a branch, unless it was stored earlier.
+    fn add_write(&mut self, index: usize, id: BranchId, branch: &mut RoutedBranch, write: Write) {
         self.touched = true;
         if !branch.tablets.contains(&self.id) {
             branch.tablets.push(self.id);
         }
-        if write.at <= self.mark {
+        if write.at <= self.watermark {
             return;
         }
-        if let Some(&(_, place)) = branch.places.iter().find(|(tablet, _)| *tablet == index) {
-            self.branches[place].writes.push(write);
+        if let Some(&(_, branch_index)) = branch.locations.iter().find(|(tablet, _)| *tablet == index) {
+            self.branches[branch_index].writes.push(write);
         } else {
-            branch.places.push((index, self.branches.len()));
-            self.branches.push(BranchWrites { branch: id, number: branch.number, writes: vec![write], adopt: None });
+            branch.locations.push((index, self.branches.len()));
+            self.branches.push(BranchWrites { branch: id, xid: branch.xid, writes: vec![write], adopt: None });
         }
     }
 }

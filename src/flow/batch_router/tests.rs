@@ -10,7 +10,7 @@ fn map(tablets: u32) -> TabletMap {
     TabletMap { version: 1, tablets: (0..tablets).map(tablet).collect() }
 }
 
-fn opening(tablets: u32, marks: Vec<(ReplicaTabletId, OpId)>) -> Opening {
+fn opening(tablets: u32, watermarks: Vec<(ReplicaTabletId, OpId)>) -> Opening {
     Opening {
         stream: STREAM,
         owner: Epoch(1),
@@ -21,7 +21,7 @@ fn opening(tablets: u32, marks: Vec<(ReplicaTabletId, OpId)>) -> Opening {
         checkpoint: OpId::ZERO,
         open: Vec::new(),
         applied: Vec::new(),
-        marks,
+        watermarks,
         terms: None,
     }
 }
@@ -75,9 +75,9 @@ fn stream() -> impl Strategy<Value = Vec<(OpId, Record)>> {
             let n = records.len() as u64 + 1;
             let transaction = slot + 100 * generation;
             if ends {
-                let taken = counts.remove(&transaction).unwrap_or(0);
-                records.push(applying(n, transaction, taken));
-                // The slot's next transaction is another one.
+                let written = counts.remove(&transaction).unwrap_or(0);
+                records.push(applying(n, transaction, written));
+                // The next transaction in this slot gets a new ID.
                 generation += 1;
             } else {
                 *counts.entry(transaction).or_default() += 1;
@@ -89,8 +89,7 @@ fn stream() -> impl Strategy<Value = Vec<(OpId, Record)>> {
 }
 
 proptest! {
-    /// However a stream is cut into batches and runs, and whatever each tablet holds already: what a tablet gets lies
-    /// above its mark, in order, each write once, and the facts count every write once.
+    /// However a stream is divided into batches and runs, and whatever each tablet already stores: a tablet receives each write after its watermark once and in order, and the facts count every write once.
     #[test]
     fn every_write_goes_once_and_counts_once(
         records in stream(),
@@ -161,7 +160,7 @@ proptest! {
 }
 
 #[test]
-fn a_record_that_ends_a_branch_comes_after_what_was_taken_of_it() {
+fn a_record_that_ends_a_branch_is_reported_after_its_writes() {
     let mut assembler = BatchRouter::new(opening(2, Vec::new()));
     let commit = Record::Commit {
         transaction: id(1),
@@ -178,7 +177,7 @@ fn a_record_that_ends_a_branch_comes_after_what_was_taken_of_it() {
 }
 
 #[test]
-fn an_applying_record_that_comes_again_names_the_same_branch() {
+fn a_repeated_applying_record_refers_to_the_same_branch() {
     let mut assembler = BatchRouter::new(opening(2, Vec::new()));
     assembler.push(batch(vec![write(1, 1, 1), applying(2, 1, 1), applying(3, 1, 1)])).unwrap();
     let report = assembler.take().unwrap().report;
@@ -187,7 +186,7 @@ fn an_applying_record_that_comes_again_names_the_same_branch() {
 }
 
 #[test]
-fn a_branch_that_was_open_goes_on_where_it_opened() {
+fn a_resumed_branch_keeps_its_opening_position() {
     let open = vec![(id(1), OpId::new(0, 7))];
     let mut assembler = BatchRouter::new(Opening { open, ..opening(2, Vec::new()) });
     assembler.push(batch(vec![write(1, 1, 1)])).unwrap();
@@ -195,7 +194,7 @@ fn a_branch_that_was_open_goes_on_where_it_opened() {
 }
 
 #[test]
-fn what_cannot_be_true_stops_by_name() {
+fn inconsistent_batches_fail_with_an_explicit_error() {
     let mut assembler = BatchRouter::new(opening(2, Vec::new()));
     assembler.push(batch(vec![write(5, 1, 1)])).unwrap();
     assert!(assembler.push(batch(vec![write(5, 1, 1), write(4, 1, 1)])).is_err());
@@ -206,7 +205,7 @@ fn what_cannot_be_true_stops_by_name() {
 }
 
 #[test]
-fn outside_of_chunks_a_fill_from_another_tablet_stops_by_name_unless_nothing_is_to_be_filled() {
+fn outside_of_chunks_a_fill_from_another_tablet_fails_unless_nothing_is_omitted() {
     let router = Router::new(map(2));
     let key = |n: u32| Key::from_columns([n.to_string().as_bytes()]);
     let other = (1..).find(|n| router.route(TableId(0), &key(*n)) != router.route(TableId(0), &key(0))).unwrap();
@@ -222,7 +221,7 @@ fn outside_of_chunks_a_fill_from_another_tablet_stops_by_name_unless_nothing_is_
 }
 
 #[test]
-fn a_chunk_that_begins_with_a_fill_is_asked_for_where_its_old_key_lives() {
+fn a_fill_request_goes_to_the_tablet_of_the_old_key() {
     let router = Router::new(map(2));
     let key = |n: u64| Key::from_columns([n.to_string().as_bytes()]);
     let of = |n: u64| router.route(TableId(0), &key(n)).unwrap();
@@ -238,10 +237,10 @@ fn a_chunk_that_begins_with_a_fill_is_asked_for_where_its_old_key_lives() {
     let chunk =
         StagedChunk { connection: 9, xid: 7, sub_xid: 8, schemas: Vec::new(), writes, rolled_back: vec![5], bytes: 0 };
     let mut routed = assembler.chunk(chunk).unwrap();
-    let (holder, request) = routed.fill.take().unwrap();
-    assert_eq!((holder, &request.from, request.upto), (of(other), &key(other), at(2)));
+    let (old_tablet, request) = routed.fill.take().unwrap();
+    assert_eq!((old_tablet, &request.from, request.upto), (of(other), &key(other), at(2)));
     assert_eq!((request.connection, request.xid, &request.rolled_back[..]), (9, 7, &[5][..]));
-    routed.filled(row(Cell::Null));
+    routed.set_filled_row(row(Cell::Null));
     let ops: Vec<_> = routed.parts.iter().map(|(tablet, part)| (*tablet, part.writes[0].op.clone())).collect();
     let mut expected = vec![
         (of(0), WriteOp::Put { row: row(Cell::Null), fill_from: None, is_insert: false }),
@@ -252,7 +251,7 @@ fn a_chunk_that_begins_with_a_fill_is_asked_for_where_its_old_key_lives() {
 }
 
 #[test]
-fn a_rollback_is_said_to_every_tablet() {
+fn a_rollback_is_sent_to_every_tablet() {
     let mut assembler = BatchRouter::new(opening(2, vec![(ReplicaTabletId(0), at(1))]));
     let branch = Some(BranchId { stream: STREAM, opened: at(1) });
     assembler.push(batch(vec![(at(2), Record::Aborted { transaction: id(1), branch })])).unwrap();
@@ -271,7 +270,7 @@ fn a_truncate_goes_to_every_tablet_and_counts_once() {
 }
 
 #[test]
-fn chunks_that_come_again_are_dropped_where_their_transaction_is_stored() {
+fn repeated_chunks_are_dropped_where_their_transaction_is_stored() {
     let stored = ReplicaTabletId(1);
     let mut assembler = BatchRouter::new(opening(2, vec![(stored, at(9))]));
     let chunk = StagedChunk {
@@ -288,9 +287,9 @@ fn chunks_that_come_again_are_dropped_where_their_transaction_is_stored() {
         ChunkOrigin { transaction: id(1), opened: at(5), connection: 9, xid: 77, rolled_back: Vec::new(), records: 20 };
     let adopting = SourceBatch { adopted: vec![origin], ..batch(vec![applying(5, 1, 20)]) };
     assembler.push(adopting).unwrap();
-    let dropped = assembler.take_came_again();
+    let dropped = assembler.take_repeated_chunks();
     assert_eq!(dropped.iter().map(|(tablet, drop)| (*tablet, drop.dropped.xid)).collect::<Vec<_>>(), [(stored, 77)]);
-    assert_eq!(assembler.take_came_again(), []);
+    assert_eq!(assembler.take_repeated_chunks(), []);
     let adopted: Vec<_> = assembler.take().unwrap().parts.into_iter().map(|(tablet, _)| tablet).collect();
     assert_eq!(adopted, [ReplicaTabletId(0)]);
 }
@@ -316,9 +315,9 @@ fn chunks_are_numbered_at_each_tablet_and_adopted_by_name() {
     }
     let both: Vec<_> = last.keys().copied().collect();
     let dropped = |xid, sub_xid| DroppedChunks { connection: 9, xid, sub_xid };
-    let mut told = |dropped| assembler.dropped(dropped).into_iter().map(|(tablet, _)| tablet).collect::<Vec<_>>();
-    assert_eq!(told(dropped(77, Some(78))), both, "and the transaction goes on");
-    assert_eq!(told(dropped(76, None)), []);
+    let mut notified = |dropped| assembler.dropped(dropped).into_iter().map(|(tablet, _)| tablet).collect::<Vec<_>>();
+    assert_eq!(notified(dropped(77, Some(78))), both, "and the transaction goes on");
+    assert_eq!(notified(dropped(76, None)), []);
     let origin =
         ChunkOrigin { transaction: id(1), opened: at(1), connection: 9, xid: 77, rolled_back: vec![78], records: 41 };
     let adopting = SourceBatch { adopted: vec![origin], ..batch(vec![write(42, 1, 3), applying(43, 1, 42)]) };
@@ -333,23 +332,23 @@ fn chunks_are_numbered_at_each_tablet_and_adopted_by_name() {
 }
 
 #[test]
-fn a_keepalive_says_how_far_the_stream_is_and_nothing_else() {
+fn a_keepalive_only_reports_the_stream_position() {
     let mut assembler = BatchRouter::new(opening(2, Vec::new()));
     assert!(assembler.take().is_none());
     assembler.push(SourceBatch { head: at(50), ..SourceBatch::default() }).unwrap();
     let run = assembler.take().unwrap();
     assert_eq!((run.parts.len(), run.report.head, run.report.upto), (0, at(50), OpId::ZERO));
-    assert_eq!(assembler.passed(), at(50));
+    assert_eq!(assembler.reached(), at(50));
     assembler.push(SourceBatch { head: at(40), ..SourceBatch::default() }).unwrap();
     assert!(assembler.take().is_none(), "an earlier one says nothing");
 }
 
 #[test]
-fn a_shape_goes_to_every_tablet_with_the_run_that_carries_it() {
+fn a_schema_goes_to_every_tablet_with_the_run_that_carries_it() {
     let mut assembler = BatchRouter::new(opening(2, Vec::new()));
     let schema = TableSchema { table: TableId(0), name: "public.t".into(), version: 2, columns: Vec::new() };
-    let said = (at(1), Record::Schema(schema.clone()));
-    assembler.push(batch(vec![said, write(1, 1, 1), applying(2, 1, 1)])).unwrap();
+    let schema_record = (at(1), Record::Schema(schema.clone()));
+    assembler.push(batch(vec![schema_record, write(1, 1, 1), applying(2, 1, 1)])).unwrap();
     let parts = assembler.take().unwrap().parts;
     assert_eq!(parts.len(), 2);
     assert!(parts.iter().all(|(_, part)| part.schemas == std::slice::from_ref(&schema)));

@@ -3,7 +3,7 @@
 pub struct WaitForRequest {
     #[prost(message, repeated, tag = "1")]
     pub positions: ::prost::alloc::vec::Vec<ServerPosition>,
-    /// 0: a day, which is the most.
+    /// 0 means one day, which is the maximum.
     #[prost(uint64, tag = "2")]
     pub timeout_ms: u64,
 }
@@ -19,21 +19,21 @@ pub struct ServerPosition {
 pub struct WaitForResponse {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CutRequest {
-    /// 0: a day, which is the most.
+    /// 0 means one day, which is the maximum.
     #[prost(uint64, tag = "1")]
     pub timeout_ms: u64,
-    /// Answer before the servers have archived the WAL.
+    /// Return without waiting for the servers to archive the WAL.
     #[prost(bool, tag = "2")]
     pub no_archive_wait: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CutResponse {
-    /// Since 1970, by the daemon's clock.
+    /// Microseconds since the Unix epoch, by the daemon's clock.
     #[prost(uint64, tag = "1")]
     pub time_micros: u64,
     #[prost(message, repeated, tag = "2")]
     pub servers: ::prost::alloc::vec::Vec<ServerCut>,
-    /// Ids of marked transactions of which the cut has only a part.
+    /// The IDs of marked transactions that the cut contains only in part.
     #[prost(string, repeated, tag = "3")]
     pub partial: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -44,10 +44,11 @@ pub struct ServerCut {
     /// The end of the last WAL record inside the cut.
     #[prost(uint64, tag = "2")]
     pub position: u64,
-    /// Gids to commit after recovery. The database's other prepared transactions are to be rolled back.
+    /// The gids to commit after recovery. The database's other prepared transactions must be rolled
+    /// back.
     #[prost(string, repeated, tag = "3")]
     pub commit: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Recovery reads the WAL up to here at most.
+    /// Recovery reads the WAL no further than this position.
     #[prost(uint64, tag = "4")]
     pub wal_through: u64,
     #[prost(int64, tag = "5")]
@@ -73,7 +74,7 @@ pub struct RecopyResponse {
     #[prost(message, repeated, tag = "1")]
     pub tables: ::prost::alloc::vec::Vec<RecopiedTable>,
 }
-/// One source tablet's part of a table, which is copied again.
+/// One source tablet's part of a table that is being recopied.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecopiedTable {
     #[prost(string, tag = "1")]
@@ -91,35 +92,36 @@ pub struct StatusResponse {
     pub role: i32,
     #[prost(uint64, tag = "3")]
     pub epoch: u64,
-    /// Absent before the first safe point.
+    /// Absent until there is a first safe time.
     #[prost(uint64, optional, tag = "4")]
     pub safe_time: ::core::option::Option<u64>,
     #[prost(double, tag = "5")]
     pub safe_time_lag_seconds: f64,
-    /// The stream that holds safe time back.
+    /// The stream that is holding back safe time.
     #[prost(string, optional, tag = "6")]
     pub held_by: ::core::option::Option<::prost::alloc::string::String>,
     #[prost(message, repeated, tag = "7")]
     pub streams: ::prost::alloc::vec::Vec<StreamStatus>,
     #[prost(message, optional, tag = "8")]
     pub transactions: ::core::option::Option<TransactionCounts>,
-    /// What somebody should look at, although everything goes on.
+    /// Conditions that need attention although replication continues.
     #[prost(string, repeated, tag = "9")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Only with a shared log.
+    /// Set only with a shared transaction log.
     #[prost(message, optional, tag = "10")]
     pub leadership: ::core::option::Option<Roster>,
-    /// What keeps the replica from being right, although no stream stops for it.
+    /// Problems that make the replica incorrect without stopping a stream.
     #[prost(message, repeated, tag = "11")]
     pub problems: ::prost::alloc::vec::Vec<Problem>,
 }
-/// What is wrong, where, and how to fix it: stop untorn if `offline`, run `sql`, run `commands`, and start untorn again.
+/// What is wrong, where, and how to fix it: stop untorn if `offline` is set, run `sql`, run
+/// `commands`, and start untorn again.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Problem {
-    /// Such as `table-missing`. Later versions add more.
+    /// For example, `table-missing`. Later versions may add values.
     #[prost(string, tag = "1")]
     pub kind: ::prost::alloc::string::String,
-    /// The server's name in the configuration, and what messages call it.
+    /// The server's name in the configuration, and its label in messages.
     #[prost(string, optional, tag = "2")]
     pub server: ::core::option::Option<::prost::alloc::string::String>,
     #[prost(string, tag = "3")]
@@ -134,7 +136,7 @@ pub struct Problem {
     pub remedy: ::core::option::Option<::prost::alloc::string::String>,
     #[prost(string, optional, tag = "8")]
     pub sql: ::core::option::Option<::prost::alloc::string::String>,
-    /// Where to run `sql`, if not at `server`.
+    /// The server on which to run `sql`, if not `server`.
     #[prost(string, optional, tag = "9")]
     pub sql_server: ::core::option::Option<::prost::alloc::string::String>,
     #[prost(string, repeated, tag = "10")]
@@ -147,23 +149,23 @@ pub struct Problem {
 pub struct TableStatus {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Such as `running` or `copy-pending`. Later versions add more.
+    /// For example, `running` or `copy-pending`. Later versions may add values.
     #[prost(string, tag = "2")]
     pub state: ::prost::alloc::string::String,
 }
-/// The daemons on a shared log.
+/// The daemons that share a transaction log.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Roster {
-    /// The daemon that answers.
+    /// The name of the responding daemon.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Absent while nobody is known to lead.
+    /// Absent while no leader is known.
     #[prost(message, optional, tag = "2")]
     pub leader: ::core::option::Option<Member>,
-    /// When it took over: since 1970, by its clock.
+    /// When the leader took over, in microseconds since the Unix epoch by its clock.
     #[prost(uint64, optional, tag = "3")]
     pub since_micros: ::core::option::Option<u64>,
-    /// In the order in which they would follow.
+    /// In the order in which they would take over.
     #[prost(message, repeated, tag = "4")]
     pub standbys: ::prost::alloc::vec::Vec<Member>,
 }
@@ -171,12 +173,12 @@ pub struct Roster {
 pub struct Member {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Its admin address.
+    /// The daemon's admin address.
     #[prost(string, tag = "2")]
     pub admin: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]
     pub version: ::prost::alloc::string::String,
-    /// Why it would not take over.
+    /// Why the daemon would not take over.
     #[prost(string, optional, tag = "4")]
     pub obstacle: ::core::option::Option<::prost::alloc::string::String>,
 }
@@ -188,7 +190,7 @@ pub struct StreamStatus {
     pub state: i32,
     #[prost(string, optional, tag = "3")]
     pub cause: ::core::option::Option<::prost::alloc::string::String>,
-    /// Positions are `term.index`, or PostgreSQL's `X/X`.
+    /// Positions have the form `term.index`, or PostgreSQL's `X/X`.
     #[prost(string, tag = "4")]
     pub received: ::prost::alloc::string::String,
     #[prost(string, tag = "5")]
@@ -199,20 +201,20 @@ pub struct StreamStatus {
     pub lag_seconds: f64,
     #[prost(message, optional, tag = "8")]
     pub copy: ::core::option::Option<CopyStatus>,
-    /// Records taken since the process started.
+    /// The number of records consumed since the process started.
     #[prost(uint64, tag = "9")]
     pub records_total: u64,
-    /// Bytes of WAL that its server had written before the stream was opened, and that are still to be read.
+    /// Bytes of WAL that the server wrote before the stream was opened and that remain to be read.
     #[prost(uint64, optional, tag = "10")]
     pub backlog_bytes: ::core::option::Option<u64>,
-    /// `cause` and the cause of `copy` in their parts.
+    /// `cause` and the cause in `copy`, as structured fields.
     #[prost(message, optional, tag = "11")]
     pub problem: ::core::option::Option<Problem>,
     #[prost(message, optional, tag = "12")]
     pub copy_problem: ::core::option::Option<Problem>,
     #[prost(message, repeated, tag = "13")]
     pub tables: ::prost::alloc::vec::Vec<TableStatus>,
-    /// How long ago its tables were last checked against the replica.
+    /// The time since the stream's tables were last checked against the replica.
     #[prost(double, optional, tag = "14")]
     pub tables_checked_seconds: ::core::option::Option<f64>,
 }
@@ -222,10 +224,10 @@ pub struct CopyStatus {
     pub state: i32,
     #[prost(uint64, tag = "2")]
     pub rows: u64,
-    /// Rows in all, where known.
+    /// The total number of rows, if known.
     #[prost(uint64, optional, tag = "3")]
     pub total: ::core::option::Option<u64>,
-    /// Tables that are copied, every row durably, and how many there are.
+    /// The number of tables that are completely and durably copied, and the total number.
     #[prost(uint64, tag = "4")]
     pub tables_done: u64,
     #[prost(uint64, tag = "5")]
@@ -234,7 +236,7 @@ pub struct CopyStatus {
     pub rows_per_second: u64,
     #[prost(uint64, optional, tag = "7")]
     pub eta_seconds: ::core::option::Option<u64>,
-    /// Why the last attempt was cut off.
+    /// Why the last attempt was interrupted.
     #[prost(string, optional, tag = "8")]
     pub cause: ::core::option::Option<::prost::alloc::string::String>,
 }
@@ -248,7 +250,7 @@ pub struct TransactionCounts {
     pub committed_not_applied: u64,
     #[prost(double, tag = "4")]
     pub oldest_waiting_seconds: f64,
-    /// Since the leader's process started.
+    /// Counted since the leader's process started.
     #[prost(uint64, tag = "5")]
     pub committed_total: u64,
     #[prost(uint64, tag = "6")]
@@ -258,25 +260,25 @@ pub struct TransactionCounts {
 pub struct WaitingRequest {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LogFilterRequest {
-    /// Directives, as in `info,untorn::source=debug`. Absent: only says what stands.
+    /// Directives, such as `info,untorn::source=debug`. Absent: only return the current filter.
     #[prost(string, optional, tag = "1")]
     pub filter: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LogFilterResponse {
-    /// What stands now.
+    /// The filter now in effect.
     #[prost(string, tag = "1")]
     pub filter: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExplainRequest {
-    /// untorn's id, the source's id (a gid), or `tablet:xid`.
+    /// untorn's ID, the source's ID (a gid), or `tablet:xid`.
     #[prost(string, tag = "1")]
     pub transaction: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ExplainResponse {
-    /// Every transaction that fits.
+    /// Every matching transaction.
     #[prost(message, repeated, tag = "1")]
     pub explanations: ::prost::alloc::vec::Vec<Explanation>,
 }
@@ -294,7 +296,7 @@ pub struct Explanation {
     pub commit_known: bool,
     #[prost(message, repeated, tag = "6")]
     pub involved: ::prost::alloc::vec::Vec<Involved>,
-    /// Absent when it waits for nothing.
+    /// Absent if the transaction is not waiting.
     #[prost(message, optional, tag = "7")]
     pub waits_for: ::core::option::Option<WaitsFor>,
     #[prost(uint64, tag = "8")]
@@ -336,10 +338,10 @@ pub struct ScanRequest {
 pub mod scan_request {
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum At {
-        /// The largest read point that is complete in the source's order.
+        /// The latest read point that is complete in the source's order.
         #[prost(message, tag = "2")]
         Safe(super::Safe),
-        /// Everything decided by now.
+        /// Everything decided so far.
         #[prost(message, tag = "3")]
         Latest(super::Latest),
         #[prost(uint64, tag = "4")]
@@ -376,7 +378,7 @@ pub struct ScanHeader {
 pub struct Column {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// PostgreSQL's name of the type.
+    /// PostgreSQL's name for the type.
     #[prost(string, tag = "2")]
     pub type_name: ::prost::alloc::string::String,
     #[prost(bool, tag = "3")]
@@ -389,16 +391,16 @@ pub struct ScanRows {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ScanRow {
-    /// One text form a column; the value of a column named below is empty.
+    /// One value per column, in text format; empty for the columns in `null_columns`.
     #[prost(bytes = "bytes", repeated, tag = "1")]
     pub values: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     #[prost(uint32, repeated, tag = "2")]
     pub null_columns: ::prost::alloc::vec::Vec<u32>,
-    /// When the row's newest version was committed.
+    /// The commit time of the row's newest version.
     #[prost(uint64, tag = "3")]
     pub hybrid_time: u64,
 }
-/// Every row was sent.
+/// All rows have been sent.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ScanEnd {
     #[prost(uint64, tag = "1")]
@@ -409,7 +411,7 @@ pub struct SkipRequest {
     /// As in ExplainRequest.
     #[prost(string, tag = "1")]
     pub transaction: ::prost::alloc::string::String,
-    /// In place of a transaction: a table that is to be accepted as it is, or `*` for all.
+    /// Instead of a transaction: a table to accept as it is, or `*` for all tables.
     #[prost(string, optional, tag = "2")]
     pub table: ::core::option::Option<::prost::alloc::string::String>,
 }
@@ -417,22 +419,23 @@ pub struct SkipRequest {
 pub struct SkipResponse {
     #[prost(message, optional, tag = "1")]
     pub transaction: ::core::option::Option<SkippedTransaction>,
-    /// Transactions decided after it that wrote rows that it wrote, as far as they have reached the replica.
+    /// Later transactions that wrote the same rows, among those that have reached the replica.
     #[prost(message, repeated, tag = "2")]
     pub dependents: ::prost::alloc::vec::Vec<SkippedTransaction>,
-    /// Of a CDC service's transaction: the writes that the replica lacks from now on, one text for each source tablet.
+    /// For a CDC service's transaction: the writes that the replica now lacks, one string per source
+    /// tablet.
     #[prost(string, repeated, tag = "3")]
     pub left_out: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The tables, or the transaction that was shown in part, that are accepted as they are.
+    /// The tables, or the partially visible transaction, that were accepted as they are.
     #[prost(string, repeated, tag = "4")]
     pub accepted: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SkippedTransaction {
-    /// untorn's id.
+    /// untorn's ID.
     #[prost(string, tag = "1")]
     pub transaction: ::prost::alloc::string::String,
-    /// The source's id.
+    /// The source's ID.
     #[prost(string, tag = "2")]
     pub source_id: ::prost::alloc::string::String,
 }
@@ -440,13 +443,13 @@ pub struct SkippedTransaction {
 pub struct RetryRequest {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RetryResponse {
-    /// The replica tablets that did not take decisions.
+    /// The replica tablets that were not accepting decisions.
     #[prost(string, repeated, tag = "1")]
     pub tablets: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The streams that had stopped, or waited for their next attempt.
+    /// The streams that had stopped or were waiting to retry.
     #[prost(string, repeated, tag = "2")]
     pub streams: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The copies that were cut off, each as `public.orders of shard-a`.
+    /// The interrupted copies, each in the form `public.orders of shard-a`.
     #[prost(string, repeated, tag = "3")]
     pub copies: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -484,12 +487,12 @@ pub mod verify_response {
 pub struct VerifyProgress {
     #[prost(string, tag = "1")]
     pub phase: ::prost::alloc::string::String,
-    /// Rows read in this phase.
+    /// The rows read in this phase.
     #[prost(uint64, tag = "2")]
     pub source_rows: u64,
     #[prost(uint64, tag = "3")]
     pub replica_rows: u64,
-    /// The source's rows in all, about, where known.
+    /// The approximate total number of source rows, if known.
     #[prost(uint64, optional, tag = "4")]
     pub total: ::core::option::Option<u64>,
 }
@@ -521,10 +524,10 @@ pub struct Verdict {
     pub replica_rows: u64,
     #[prost(uint64, tag = "3")]
     pub differing: u64,
-    /// There are more that were not told.
+    /// There are more differences than were reported.
     #[prost(bool, tag = "4")]
     pub more: bool,
-    /// Rows that could not be settled, each with why.
+    /// Rows whose comparison was inconclusive, each with the reason.
     #[prost(string, repeated, tag = "5")]
     pub unsettled: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The hybrid time at which the replica was read.
@@ -859,7 +862,7 @@ pub mod admin_service_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// What the daemon does right now.
+        /// Returns the daemon's current status.
         pub async fn status(
             &mut self,
             request: impl tonic::IntoRequest<super::StatusRequest>,
@@ -881,7 +884,8 @@ pub mod admin_service_client {
                 .insert(GrpcMethod::new("untorn.admin.v1.AdminService", "Status"));
             self.inner.unary(req, path, codec).await
         }
-        /// Where transactions stand that fit an id, and what each waits for. NOT_FOUND: none fits.
+        /// Returns the state of the transactions that match an ID, and what each is waiting for.
+        /// NOT_FOUND: none matches.
         pub async fn explain(
             &mut self,
             request: impl tonic::IntoRequest<super::ExplainRequest>,
@@ -906,7 +910,8 @@ pub mod admin_service_client {
                 .insert(GrpcMethod::new("untorn.admin.v1.AdminService", "Explain"));
             self.inner.unary(req, path, codec).await
         }
-        /// The transactions that have waited to commit for longest, the oldest first, and what each waits for. At most a few.
+        /// Returns the few transactions that have waited longest to commit, oldest first, and what each is
+        /// waiting for.
         pub async fn waiting(
             &mut self,
             request: impl tonic::IntoRequest<super::WaitingRequest>,
@@ -931,7 +936,8 @@ pub mod admin_service_client {
                 .insert(GrpcMethod::new("untorn.admin.v1.AdminService", "Waiting"));
             self.inner.unary(req, path, codec).await
         }
-        /// What is logged, and from now on. INVALID_ARGUMENT: no filter.
+        /// Returns, and optionally sets, the filter for the daemon's log. INVALID_ARGUMENT: the filter is
+        /// invalid.
         pub async fn log_filter(
             &mut self,
             request: impl tonic::IntoRequest<super::LogFilterRequest>,
@@ -956,9 +962,10 @@ pub mod admin_service_client {
                 .insert(GrpcMethod::new("untorn.admin.v1.AdminService", "LogFilter"));
             self.inner.unary(req, path, codec).await
         }
-        /// All rows of a table at one read point: a header, rows, and an end. A stream without its end is cut off, whatever
-        /// it carried. FAILED_PRECONDITION: not ready. NOT_FOUND: no such table. OUT_OF_RANGE: a read point that is not
-        /// served. RESOURCE_EXHAUSTED: too many scans at once.
+        /// Streams all rows of a table at one read point: a header, the rows, and an end message. A stream
+        /// without the end message is incomplete. FAILED_PRECONDITION: not ready. NOT_FOUND: no such
+        /// table. OUT_OF_RANGE: the read point is not available. RESOURCE_EXHAUSTED: too many concurrent
+        /// scans.
         pub async fn scan(
             &mut self,
             request: impl tonic::IntoRequest<super::ScanRequest>,
@@ -983,7 +990,8 @@ pub mod admin_service_client {
                 .insert(GrpcMethod::new("untorn.admin.v1.AdminService", "Scan"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Gives up the transaction that the replica refuses. FAILED_PRECONDITION: it refuses no such transaction.
+        /// Skips a transaction that the replica rejects. FAILED_PRECONDITION: the replica is not rejecting
+        /// that transaction.
         pub async fn skip(
             &mut self,
             request: impl tonic::IntoRequest<super::SkipRequest>,
@@ -1005,8 +1013,8 @@ pub mod admin_service_client {
                 .insert(GrpcMethod::new("untorn.admin.v1.AdminService", "Skip"));
             self.inner.unary(req, path, codec).await
         }
-        /// Tries again at once everything that waits or stands: what the replica refused or could not take, streams, and copies
-        /// that were cut off.
+        /// Immediately retries everything that is waiting or stalled: decisions that the replica rejected
+        /// or could not apply, streams, and interrupted copies.
         pub async fn retry(
             &mut self,
             request: impl tonic::IntoRequest<super::RetryRequest>,
@@ -1028,8 +1036,9 @@ pub mod admin_service_client {
                 .insert(GrpcMethod::new("untorn.admin.v1.AdminService", "Retry"));
             self.inner.unary(req, path, codec).await
         }
-        /// Copies tables again, while everything else goes on: of a source tablet, one table of all of them, or both.
-        /// INVALID_ARGUMENT: there is nothing of that name. FAILED_PRECONDITION: another process leads.
+        /// Recopies tables while replication continues: all tables of one source tablet, one table of all
+        /// source tablets, or one table of one. INVALID_ARGUMENT: no such name. FAILED_PRECONDITION:
+        /// another process is the leader.
         pub async fn recopy(
             &mut self,
             request: impl tonic::IntoRequest<super::RecopyRequest>,
@@ -1051,7 +1060,7 @@ pub mod admin_service_client {
                 .insert(GrpcMethod::new("untorn.admin.v1.AdminService", "Recopy"));
             self.inner.unary(req, path, codec).await
         }
-        /// The tables that a verification would compare: what the servers publish.
+        /// Lists the tables that a verification would compare: those that the servers publish.
         pub async fn verify_tables(
             &mut self,
             request: impl tonic::IntoRequest<super::VerifyTablesRequest>,
@@ -1076,8 +1085,9 @@ pub mod admin_service_client {
                 .insert(GrpcMethod::new("untorn.admin.v1.AdminService", "VerifyTables"));
             self.inner.unary(req, path, codec).await
         }
-        /// Compares one table with its sources: progress, rows that differ, and a verdict. A stream without its verdict is cut
-        /// off. FAILED_PRECONDITION: not ready. NOT_FOUND: no such table. RESOURCE_EXHAUSTED: another verification runs.
+        /// Compares one table with its sources, and streams progress, differing rows and a Verdict. A
+        /// stream without a Verdict is incomplete. FAILED_PRECONDITION: not ready. NOT_FOUND: no such
+        /// table. RESOURCE_EXHAUSTED: another verification is running.
         pub async fn verify(
             &mut self,
             request: impl tonic::IntoRequest<super::VerifyRequest>,
@@ -1102,8 +1112,9 @@ pub mod admin_service_client {
                 .insert(GrpcMethod::new("untorn.admin.v1.AdminService", "Verify"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// A WAL position on each source server to restore it to, so that every two-phase transaction is whole. It holds what
-        /// committed before the call. FAILED_PRECONDITION: there is none, or none in time.
+        /// Returns a recovery target (a WAL position) for each source server, such that no two-phase
+        /// transaction is split. The cut includes everything committed before the call.
+        /// FAILED_PRECONDITION: there is no cut, or none was found in time.
         pub async fn cut(
             &mut self,
             request: impl tonic::IntoRequest<super::CutRequest>,
@@ -1125,8 +1136,9 @@ pub mod admin_service_client {
                 .insert(GrpcMethod::new("untorn.admin.v1.AdminService", "Cut"));
             self.inner.unary(req, path, codec).await
         }
-        /// Answers once scans at `safe` and `latest` see what PostgreSQL source servers had committed up to WAL positions.
-        /// FAILED_PRECONDITION: no such server or position, or not in time.
+        /// Returns once scans at `safe` and `latest` see what the PostgreSQL source servers had committed
+        /// up to the given WAL positions. FAILED_PRECONDITION: no such server or position, or the call
+        /// timed out.
         pub async fn wait_for(
             &mut self,
             request: impl tonic::IntoRequest<super::WaitForRequest>,
@@ -1166,22 +1178,25 @@ pub mod admin_service_server {
     /// Generated trait containing gRPC methods that should be implemented for use with AdminServiceServer.
     #[async_trait]
     pub trait AdminService: std::marker::Send + std::marker::Sync + 'static {
-        /// What the daemon does right now.
+        /// Returns the daemon's current status.
         async fn status(
             &self,
             request: tonic::Request<super::StatusRequest>,
         ) -> std::result::Result<tonic::Response<super::StatusResponse>, tonic::Status>;
-        /// Where transactions stand that fit an id, and what each waits for. NOT_FOUND: none fits.
+        /// Returns the state of the transactions that match an ID, and what each is waiting for.
+        /// NOT_FOUND: none matches.
         async fn explain(
             &self,
             request: tonic::Request<super::ExplainRequest>,
         ) -> std::result::Result<tonic::Response<super::ExplainResponse>, tonic::Status>;
-        /// The transactions that have waited to commit for longest, the oldest first, and what each waits for. At most a few.
+        /// Returns the few transactions that have waited longest to commit, oldest first, and what each is
+        /// waiting for.
         async fn waiting(
             &self,
             request: tonic::Request<super::WaitingRequest>,
         ) -> std::result::Result<tonic::Response<super::ExplainResponse>, tonic::Status>;
-        /// What is logged, and from now on. INVALID_ARGUMENT: no filter.
+        /// Returns, and optionally sets, the filter for the daemon's log. INVALID_ARGUMENT: the filter is
+        /// invalid.
         async fn log_filter(
             &self,
             request: tonic::Request<super::LogFilterRequest>,
@@ -1195,31 +1210,34 @@ pub mod admin_service_server {
             >
             + std::marker::Send
             + 'static;
-        /// All rows of a table at one read point: a header, rows, and an end. A stream without its end is cut off, whatever
-        /// it carried. FAILED_PRECONDITION: not ready. NOT_FOUND: no such table. OUT_OF_RANGE: a read point that is not
-        /// served. RESOURCE_EXHAUSTED: too many scans at once.
+        /// Streams all rows of a table at one read point: a header, the rows, and an end message. A stream
+        /// without the end message is incomplete. FAILED_PRECONDITION: not ready. NOT_FOUND: no such
+        /// table. OUT_OF_RANGE: the read point is not available. RESOURCE_EXHAUSTED: too many concurrent
+        /// scans.
         async fn scan(
             &self,
             request: tonic::Request<super::ScanRequest>,
         ) -> std::result::Result<tonic::Response<Self::ScanStream>, tonic::Status>;
-        /// Gives up the transaction that the replica refuses. FAILED_PRECONDITION: it refuses no such transaction.
+        /// Skips a transaction that the replica rejects. FAILED_PRECONDITION: the replica is not rejecting
+        /// that transaction.
         async fn skip(
             &self,
             request: tonic::Request<super::SkipRequest>,
         ) -> std::result::Result<tonic::Response<super::SkipResponse>, tonic::Status>;
-        /// Tries again at once everything that waits or stands: what the replica refused or could not take, streams, and copies
-        /// that were cut off.
+        /// Immediately retries everything that is waiting or stalled: decisions that the replica rejected
+        /// or could not apply, streams, and interrupted copies.
         async fn retry(
             &self,
             request: tonic::Request<super::RetryRequest>,
         ) -> std::result::Result<tonic::Response<super::RetryResponse>, tonic::Status>;
-        /// Copies tables again, while everything else goes on: of a source tablet, one table of all of them, or both.
-        /// INVALID_ARGUMENT: there is nothing of that name. FAILED_PRECONDITION: another process leads.
+        /// Recopies tables while replication continues: all tables of one source tablet, one table of all
+        /// source tablets, or one table of one. INVALID_ARGUMENT: no such name. FAILED_PRECONDITION:
+        /// another process is the leader.
         async fn recopy(
             &self,
             request: tonic::Request<super::RecopyRequest>,
         ) -> std::result::Result<tonic::Response<super::RecopyResponse>, tonic::Status>;
-        /// The tables that a verification would compare: what the servers publish.
+        /// Lists the tables that a verification would compare: those that the servers publish.
         async fn verify_tables(
             &self,
             request: tonic::Request<super::VerifyTablesRequest>,
@@ -1233,20 +1251,23 @@ pub mod admin_service_server {
             >
             + std::marker::Send
             + 'static;
-        /// Compares one table with its sources: progress, rows that differ, and a verdict. A stream without its verdict is cut
-        /// off. FAILED_PRECONDITION: not ready. NOT_FOUND: no such table. RESOURCE_EXHAUSTED: another verification runs.
+        /// Compares one table with its sources, and streams progress, differing rows and a Verdict. A
+        /// stream without a Verdict is incomplete. FAILED_PRECONDITION: not ready. NOT_FOUND: no such
+        /// table. RESOURCE_EXHAUSTED: another verification is running.
         async fn verify(
             &self,
             request: tonic::Request<super::VerifyRequest>,
         ) -> std::result::Result<tonic::Response<Self::VerifyStream>, tonic::Status>;
-        /// A WAL position on each source server to restore it to, so that every two-phase transaction is whole. It holds what
-        /// committed before the call. FAILED_PRECONDITION: there is none, or none in time.
+        /// Returns a recovery target (a WAL position) for each source server, such that no two-phase
+        /// transaction is split. The cut includes everything committed before the call.
+        /// FAILED_PRECONDITION: there is no cut, or none was found in time.
         async fn cut(
             &self,
             request: tonic::Request<super::CutRequest>,
         ) -> std::result::Result<tonic::Response<super::CutResponse>, tonic::Status>;
-        /// Answers once scans at `safe` and `latest` see what PostgreSQL source servers had committed up to WAL positions.
-        /// FAILED_PRECONDITION: no such server or position, or not in time.
+        /// Returns once scans at `safe` and `latest` see what the PostgreSQL source servers had committed
+        /// up to the given WAL positions. FAILED_PRECONDITION: no such server or position, or the call
+        /// timed out.
         async fn wait_for(
             &self,
             request: tonic::Request<super::WaitForRequest>,

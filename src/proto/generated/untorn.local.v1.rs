@@ -3,15 +3,16 @@
 pub struct Column {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// As in SQL: `bigint`, `numeric(12,2)`, `text\[\]`. Answers have PostgreSQL's own names: `int8`, `_text`.
+    /// As in SQL: `bigint`, `numeric(12,2)`, `text\[\]`. Responses use PostgreSQL's internal names:
+    /// `int8`, `_text`.
     #[prost(string, tag = "2")]
     pub type_name: ::prost::alloc::string::String,
-    /// The key is made of these columns, in the table's order. There is at least one.
+    /// The column is part of the key. Key columns are in table order, and there is at least one.
     #[prost(bool, tag = "3")]
     pub key: bool,
     #[prost(bool, tag = "4")]
     pub not_null: bool,
-    /// An expression in SQL that the console's INSERT uses. Put does not.
+    /// A SQL expression that the console's INSERT uses. Put ignores it.
     #[prost(string, optional, tag = "5")]
     pub default_sql: ::core::option::Option<::prost::alloc::string::String>,
 }
@@ -25,16 +26,16 @@ pub struct Table {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Row {
-    /// One a column, in the table's order; empty for a column that is NULL.
+    /// One value per column, in table order; empty for NULL.
     #[prost(string, repeated, tag = "1")]
     pub values: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Columns count from 0.
+    /// Columns are numbered from 0.
     #[prost(uint32, repeated, tag = "2")]
     pub null_columns: ::prost::alloc::vec::Vec<u32>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Key {
-    /// Of the key's columns, in the table's order.
+    /// The values of the key columns, in table order.
     #[prost(string, repeated, tag = "1")]
     pub values: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -61,26 +62,27 @@ pub struct ListTablesResponse {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BeginRequest {
-    /// Read all tables as they were at this hybrid time, and write none. Absent: tables of one's own as they are now, and replicated
-    /// ones at safe time.
+    /// Start a read-only transaction that sees all tables as of this hybrid time. Absent: local tables
+    /// are read as of now, and replicated tables as of safe time.
     #[prost(uint64, optional, tag = "1")]
     pub as_of: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BeginResponse {
-    /// `TIME-NODE-LOG`: a hybrid time that rises from id to id, the epoch of the leader, and a mark of its log.
+    /// `TIME-NODE-LOG`: a hybrid time that increases with each ID, the leader's epoch, and an
+    /// identifier of its transaction log.
     #[prost(string, tag = "1")]
     pub transaction: ::prost::alloc::string::String,
-    /// It sees the local commits up to this hybrid time.
+    /// The transaction sees local commits up to this hybrid time.
     #[prost(uint64, tag = "2")]
     pub snapshot: u64,
-    /// It is aborted unless it commits within this time.
+    /// The transaction is aborted unless it commits within this time.
     #[prost(uint64, tag = "3")]
     pub duration_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetRequest {
-    /// Empty: a snapshot for this call alone.
+    /// Empty: use a snapshot for this call only.
     #[prost(string, tag = "1")]
     pub transaction: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
@@ -90,23 +92,24 @@ pub struct GetRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetResponse {
-    /// Absent: there is none.
+    /// Absent if there is no such row.
     #[prost(message, optional, tag = "1")]
     pub row: ::core::option::Option<Row>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ScanRequest {
-    /// Empty: a snapshot for this call alone.
+    /// Empty: use a snapshot for this call only.
     #[prost(string, tag = "1")]
     pub transaction: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub table: ::prost::alloc::string::String,
-    /// The first key, and the one to stop before; each may be the first columns of a key, or absent. A replicated table takes neither.
+    /// The inclusive lower and exclusive upper bound. Each is optional, and may be the leading columns
+    /// of a key. A replicated table accepts neither.
     #[prost(message, optional, tag = "3")]
     pub from: ::core::option::Option<Key>,
     #[prost(message, optional, tag = "4")]
     pub below: ::core::option::Option<Key>,
-    /// At most so many rows; 0 is all.
+    /// The maximum number of rows; 0 means no limit.
     #[prost(uint64, tag = "5")]
     pub limit: u64,
 }
@@ -123,7 +126,7 @@ pub struct PutRequest {
     pub table: ::prost::alloc::string::String,
     #[prost(message, repeated, tag = "3")]
     pub rows: ::prost::alloc::vec::Vec<Row>,
-    /// Refuse a key that has a row (DUPLICATE_KEY), instead of replacing it.
+    /// Reject an existing key (DUPLICATE_KEY) instead of replacing its row.
     #[prost(bool, tag = "4")]
     pub only_new: bool,
 }
@@ -135,7 +138,7 @@ pub struct DeleteRequest {
     pub transaction: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub table: ::prost::alloc::string::String,
-    /// A key without a row is no error.
+    /// A key without a row is not an error.
     #[prost(message, repeated, tag = "3")]
     pub keys: ::prost::alloc::vec::Vec<Key>,
 }
@@ -148,7 +151,7 @@ pub struct CommitRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CommitResponse {
-    /// When it committed; its snapshot if it wrote nothing.
+    /// The commit time, or the snapshot time if the transaction wrote nothing.
     #[prost(uint64, tag = "1")]
     pub hybrid_time: u64,
 }
@@ -168,7 +171,7 @@ pub struct GetOutcomeRequest {
 pub struct GetOutcomeResponse {
     #[prost(enumeration = "Outcome", tag = "1")]
     pub outcome: i32,
-    /// When it committed.
+    /// The commit time.
     #[prost(uint64, tag = "2")]
     pub hybrid_time: u64,
 }
@@ -192,7 +195,7 @@ pub mod operation {
         Get(super::Key),
         #[prost(message, tag = "3")]
         Put(super::Row),
-        /// As `put`, with `only_new`.
+        /// Like `put` with `only_new`.
         #[prost(message, tag = "4")]
         Insert(super::Row),
         #[prost(message, tag = "5")]
@@ -201,16 +204,16 @@ pub mod operation {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BatchResponse {
-    /// One an operation, in their order.
+    /// One result per operation, in request order.
     #[prost(message, repeated, tag = "1")]
     pub results: ::prost::alloc::vec::Vec<OperationResult>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OperationResult {
-    /// Absent: it is done.
+    /// Absent on success.
     #[prost(message, optional, tag = "1")]
     pub error: ::core::option::Option<Error>,
-    /// What a `get` found.
+    /// The row that a `get` found.
     #[prost(message, optional, tag = "2")]
     pub row: ::core::option::Option<Row>,
 }
@@ -218,15 +221,16 @@ pub struct OperationResult {
 pub struct TrimRequest {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TrimResponse {
-    /// What this call has collected.
+    /// What this call removed.
     #[prost(uint64, tag = "1")]
     pub versions: u64,
     #[prost(uint64, tag = "2")]
     pub bytes: u64,
-    /// Old versions that `local.max_versions` and the duration keep.
+    /// Old versions retained because of `local.max_versions` and `local.max_transaction_duration`.
     #[prost(uint64, tag = "3")]
     pub recent: u64,
-    /// Old versions that would go if nobody needed them, and who that is, for people.
+    /// Old versions retained only because a reader needs them, and human-readable descriptions of
+    /// those readers.
     #[prost(uint64, tag = "4")]
     pub pinned: u64,
     #[prost(string, repeated, tag = "5")]
@@ -236,10 +240,10 @@ pub struct TrimResponse {
 pub struct Error {
     #[prost(enumeration = "Reason", tag = "1")]
     pub reason: i32,
-    /// For people. A status' message is the reason's name, a colon, and this.
+    /// Human-readable. The status message is the reason's name, a colon, and this text.
     #[prost(string, tag = "2")]
     pub message: ::prost::alloc::string::String,
-    /// Of CONFLICT: the key, and the transaction that wrote it first.
+    /// For CONFLICT: the key, and the transaction that wrote it first.
     #[prost(message, optional, tag = "3")]
     pub key: ::core::option::Option<Key>,
     #[prost(string, tag = "4")]
@@ -251,9 +255,10 @@ pub enum Outcome {
     Unspecified = 0,
     Open = 1,
     Committed = 2,
-    /// None of its writes is or will be seen. A transaction that wrote nothing leaves no trace, and counts as aborted after a while.
+    /// None of its writes is or will be visible. A transaction that wrote nothing is not recorded, and
+    /// is eventually reported as aborted.
     Aborted = 3,
-    /// It began more than twice `local.max_transaction_duration` ago.
+    /// It started more than twice `local.max_transaction_duration` ago.
     TooLongAgo = 4,
 }
 impl Outcome {
@@ -282,46 +287,47 @@ impl Outcome {
         }
     }
 }
-/// With the status' code of each.
+/// Each comment starts with the gRPC status code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum Reason {
     Unspecified = 0,
-    /// ABORTED. Another transaction wrote the key first: begin again.
+    /// ABORTED. Another transaction wrote the key first: retry the transaction.
     Conflict = 1,
-    /// ABORTED. It was open for too long.
+    /// ABORTED. The transaction was open for too long.
     Expired = 2,
-    /// ABORTED. It was rolled back, or a tablet or the leader failed before it committed.
+    /// ABORTED. The transaction was rolled back, or a tablet or the leader failed before it committed.
     Aborted = 3,
     /// FAILED_PRECONDITION
     AlreadyCommitted = 4,
-    /// UNKNOWN. Ask by GetOutcome.
+    /// UNKNOWN. Call GetOutcome.
     OutcomeUnknown = 5,
-    /// NOT_FOUND, as the next
+    /// NOT_FOUND, for this and the next reason.
     UnknownTransaction = 6,
     UnknownTable = 7,
     /// ALREADY_EXISTS
     TableExists = 8,
-    /// FAILED_PRECONDITION. A source brings the table.
+    /// FAILED_PRECONDITION. The table is replicated from a source.
     Replicated = 9,
     /// FAILED_PRECONDITION. The replica is a PostgreSQL server.
     PostgresReplica = 10,
     /// ALREADY_EXISTS
     DuplicateKey = 11,
-    /// INVALID_ARGUMENT, as the next five
+    /// INVALID_ARGUMENT, for this and the next five reasons.
     NullValue = 12,
     BadValue = 13,
     OutOfRange = 14,
     TooLong = 15,
     TooLarge = 16,
     BadRequest = 17,
-    /// OUT_OF_RANGE. The versions of that time were collected, or it has not come.
+    /// OUT_OF_RANGE. The row versions of that time were removed, or the time has not been reached.
     TimeNotKept = 18,
     /// RESOURCE_EXHAUSTED
     Exhausted = 19,
     /// FAILED_PRECONDITION. The leader's clock is too far behind.
     ClockOffset = 20,
-    /// UNAVAILABLE. Another process leads, the replica is not ready, or a tablet does not answer.
+    /// UNAVAILABLE. Another process is the leader, the replica is not ready, or a tablet is not
+    /// responding.
     Unavailable = 21,
 }
 impl Reason {
@@ -475,7 +481,7 @@ pub mod local_service_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Both take effect at once, outside of every transaction.
+        /// Both calls take effect immediately, outside any transaction.
         pub async fn create_table(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateTableRequest>,
@@ -545,7 +551,7 @@ pub mod local_service_client {
                 .insert(GrpcMethod::new("untorn.local.v1.LocalService", "ListTables"));
             self.inner.unary(req, path, codec).await
         }
-        /// Takes a snapshot, and gives the transaction its id.
+        /// Takes a snapshot and assigns a transaction ID.
         pub async fn begin(
             &mut self,
             request: impl tonic::IntoRequest<super::BeginRequest>,
@@ -588,7 +594,7 @@ pub mod local_service_client {
                 .insert(GrpcMethod::new("untorn.local.v1.LocalService", "Get"));
             self.inner.unary(req, path, codec).await
         }
-        /// Rows in key order, some with each message.
+        /// Streams rows in key order, several per message.
         pub async fn scan(
             &mut self,
             request: impl tonic::IntoRequest<super::ScanRequest>,
@@ -613,7 +619,8 @@ pub mod local_service_client {
                 .insert(GrpcMethod::new("untorn.local.v1.LocalService", "Scan"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// A call of these two happens whole or not at all. After CONFLICT and EXPIRED the transaction is aborted; else it goes on.
+        /// Put and Delete are atomic. CONFLICT and EXPIRED abort the transaction; after other errors it
+        /// continues.
         pub async fn put(
             &mut self,
             request: impl tonic::IntoRequest<super::PutRequest>,
@@ -677,7 +684,7 @@ pub mod local_service_client {
                 .insert(GrpcMethod::new("untorn.local.v1.LocalService", "Commit"));
             self.inner.unary(req, path, codec).await
         }
-        /// Also succeeds for a transaction that is aborted already.
+        /// Also succeeds if the transaction is already aborted.
         pub async fn rollback(
             &mut self,
             request: impl tonic::IntoRequest<super::RollbackRequest>,
@@ -702,7 +709,7 @@ pub mod local_service_client {
                 .insert(GrpcMethod::new("untorn.local.v1.LocalService", "Rollback"));
             self.inner.unary(req, path, codec).await
         }
-        /// What has become of a transaction. COMMITTED and ABORTED are final.
+        /// Returns a transaction's outcome. COMMITTED and ABORTED are final.
         pub async fn get_outcome(
             &mut self,
             request: impl tonic::IntoRequest<super::GetOutcomeRequest>,
@@ -727,7 +734,8 @@ pub mod local_service_client {
                 .insert(GrpcMethod::new("untorn.local.v1.LocalService", "GetOutcome"));
             self.inner.unary(req, path, codec).await
         }
-        /// Operations in no order, outside of a transaction: each succeeds or fails by itself.
+        /// Runs operations in no particular order, outside a transaction. Each succeeds or fails
+        /// independently.
         pub async fn batch(
             &mut self,
             request: impl tonic::IntoRequest<super::BatchRequest>,
@@ -749,7 +757,7 @@ pub mod local_service_client {
                 .insert(GrpcMethod::new("untorn.local.v1.LocalService", "Batch"));
             self.inner.unary(req, path, codec).await
         }
-        /// Collects old versions now.
+        /// Garbage-collects old row versions now.
         pub async fn trim(
             &mut self,
             request: impl tonic::IntoRequest<super::TrimRequest>,
@@ -786,7 +794,7 @@ pub mod local_service_server {
     /// Generated trait containing gRPC methods that should be implemented for use with LocalServiceServer.
     #[async_trait]
     pub trait LocalService: std::marker::Send + std::marker::Sync + 'static {
-        /// Both take effect at once, outside of every transaction.
+        /// Both calls take effect immediately, outside any transaction.
         async fn create_table(
             &self,
             request: tonic::Request<super::CreateTableRequest>,
@@ -805,7 +813,7 @@ pub mod local_service_server {
             tonic::Response<super::ListTablesResponse>,
             tonic::Status,
         >;
-        /// Takes a snapshot, and gives the transaction its id.
+        /// Takes a snapshot and assigns a transaction ID.
         async fn begin(
             &self,
             request: tonic::Request<super::BeginRequest>,
@@ -820,12 +828,13 @@ pub mod local_service_server {
             >
             + std::marker::Send
             + 'static;
-        /// Rows in key order, some with each message.
+        /// Streams rows in key order, several per message.
         async fn scan(
             &self,
             request: tonic::Request<super::ScanRequest>,
         ) -> std::result::Result<tonic::Response<Self::ScanStream>, tonic::Status>;
-        /// A call of these two happens whole or not at all. After CONFLICT and EXPIRED the transaction is aborted; else it goes on.
+        /// Put and Delete are atomic. CONFLICT and EXPIRED abort the transaction; after other errors it
+        /// continues.
         async fn put(
             &self,
             request: tonic::Request<super::PutRequest>,
@@ -838,7 +847,7 @@ pub mod local_service_server {
             &self,
             request: tonic::Request<super::CommitRequest>,
         ) -> std::result::Result<tonic::Response<super::CommitResponse>, tonic::Status>;
-        /// Also succeeds for a transaction that is aborted already.
+        /// Also succeeds if the transaction is already aborted.
         async fn rollback(
             &self,
             request: tonic::Request<super::RollbackRequest>,
@@ -846,7 +855,7 @@ pub mod local_service_server {
             tonic::Response<super::RollbackResponse>,
             tonic::Status,
         >;
-        /// What has become of a transaction. COMMITTED and ABORTED are final.
+        /// Returns a transaction's outcome. COMMITTED and ABORTED are final.
         async fn get_outcome(
             &self,
             request: tonic::Request<super::GetOutcomeRequest>,
@@ -854,12 +863,13 @@ pub mod local_service_server {
             tonic::Response<super::GetOutcomeResponse>,
             tonic::Status,
         >;
-        /// Operations in no order, outside of a transaction: each succeeds or fails by itself.
+        /// Runs operations in no particular order, outside a transaction. Each succeeds or fails
+        /// independently.
         async fn batch(
             &self,
             request: tonic::Request<super::BatchRequest>,
         ) -> std::result::Result<tonic::Response<super::BatchResponse>, tonic::Status>;
-        /// Collects old versions now.
+        /// Garbage-collects old row versions now.
         async fn trim(
             &self,
             request: tonic::Request<super::TrimRequest>,

@@ -64,7 +64,8 @@ pub struct Write {
     pub at: ::core::option::Option<super::super::cdc::v1::OpId>,
     #[prost(uint32, tag = "2")]
     pub table: u32,
-    /// The encoded key: each key column's text with every 0x00 written as 0x00 0xFF, then 0x00 0x01. Empty for a truncate.
+    /// The encoded key: for each key column, its text with every 0x00 written as 0x00 0xFF, followed
+    /// by 0x00 0x01. Empty for a truncate.
     #[prost(bytes = "bytes", tag = "3")]
     pub key: ::prost::bytes::Bytes,
     #[prost(oneof = "write::Operation", tags = "4, 5, 6, 7")]
@@ -80,17 +81,17 @@ pub mod write {
         Delete(super::super::super::cdc::v1::Delete),
         #[prost(message, tag = "6")]
         Truncate(super::super::super::cdc::v1::Truncate),
-        /// One of the rows that hold this is gone, of a table without a key.
+        /// Deletes one row with these values from a table without a key.
         #[prost(message, tag = "7")]
         Remove(super::super::super::cdc::v1::Row),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Put {
-    /// Its `old_key` is empty here.
+    /// Its `old_key` is always empty.
     #[prost(message, optional, tag = "1")]
     pub row: ::core::option::Option<super::super::cdc::v1::Row>,
-    /// The encoded key that unchanged columns are taken from, when it is another than the write's.
+    /// The encoded key from which unchanged columns are taken, if it differs from the write's key.
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub fill_from: ::core::option::Option<::prost::bytes::Bytes>,
 }
@@ -102,7 +103,7 @@ pub struct BranchWrites {
     pub writes: ::prost::alloc::vec::Vec<Write>,
     #[prost(message, optional, tag = "3")]
     pub adopt: ::core::option::Option<Adopt>,
-    /// The number that its server gave the transaction; 0 where it gives none, or where chunks say it.
+    /// The source server's ID for the transaction; 0 if it assigns none, or if `adopt` provides it.
     #[prost(uint32, tag = "4")]
     pub number: u32,
 }
@@ -138,7 +139,7 @@ pub struct WriteProvisionalRequest {
     pub branches: ::prost::alloc::vec::Vec<BranchWrites>,
     #[prost(bool, tag = "9")]
     pub report_conflicts: bool,
-    /// Where branches of the stream opened that the source has rolled back.
+    /// The opening positions of the stream's branches that the source has rolled back.
     #[prost(message, repeated, tag = "10")]
     pub rolled_back: ::prost::alloc::vec::Vec<super::super::cdc::v1::OpId>,
 }
@@ -149,7 +150,7 @@ pub struct WriteProvisionalResponse {
     #[prost(message, repeated, tag = "2")]
     pub conflicts: ::prost::alloc::vec::Vec<Conflict>,
 }
-/// A branch and the earlier undecided branches of its stream that wrote one of its keys.
+/// A branch, and the earlier undecided branches of its stream that wrote one of its keys.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Conflict {
     #[prost(message, optional, tag = "1")]
@@ -179,8 +180,8 @@ pub struct StageChunkRequest {
     pub schemas: ::prost::alloc::vec::Vec<TableSchema>,
     #[prost(message, repeated, tag = "10")]
     pub writes: ::prost::alloc::vec::Vec<Write>,
-    /// A tablet that holds this position of the stream holds everything of it that had ended before these writes were made.
-    /// Absent: not said.
+    /// A tablet that has stored the stream up to this position has all of its transactions that ended
+    /// before these writes. Absent: unspecified.
     #[prost(message, optional, tag = "11")]
     pub follows: ::core::option::Option<super::super::cdc::v1::OpId>,
 }
@@ -200,7 +201,7 @@ pub struct DropChunksRequest {
     pub connection: u64,
     #[prost(uint32, tag = "6")]
     pub xid: u32,
-    /// Only those of this sub-transaction; all of the transaction's where it is absent.
+    /// Discard only this subtransaction's chunks. Absent: all of the transaction's chunks.
     #[prost(uint32, optional, tag = "7")]
     pub sub_xid: ::core::option::Option<u32>,
 }
@@ -223,14 +224,14 @@ pub struct FillRequest {
     pub xid: u32,
     #[prost(uint32, repeated, tag = "7")]
     pub rolled_back: ::prost::alloc::vec::Vec<u32>,
-    /// Branches that opened above this are later than the row.
+    /// Branches that opened after this position are later than the row.
     #[prost(message, optional, tag = "8")]
     pub upto: ::core::option::Option<super::super::cdc::v1::OpId>,
     #[prost(message, repeated, tag = "9")]
     pub schemas: ::prost::alloc::vec::Vec<TableSchema>,
     #[prost(uint32, tag = "10")]
     pub table: u32,
-    /// The encoded key that the row had before.
+    /// The row's previous key, encoded.
     #[prost(bytes = "bytes", tag = "11")]
     pub from: ::prost::bytes::Bytes,
     #[prost(message, optional, tag = "12")]
@@ -252,25 +253,27 @@ pub struct CopyRowsRequest {
     /// The hybrid time of the rows.
     #[prost(uint64, tag = "5")]
     pub base: u64,
-    /// The last ones of the copy at this tablet.
+    /// These are the copy's last rows for this tablet.
     #[prost(bool, tag = "7")]
     pub last: bool,
     #[prost(message, optional, tag = "8")]
     pub schema: ::core::option::Option<TableSchema>,
     #[prost(message, repeated, tag = "9")]
     pub rows: ::prost::alloc::vec::Vec<CopiedRow>,
-    /// How many rows of the copy this tablet was sent before. Then they need to be durable only when the last ones are
-    /// answered; without, when they are answered.
+    /// The number of rows of the copy sent to this tablet earlier. If set, rows need to be durable
+    /// only when the last batch is acknowledged. Otherwise each batch is durable when it is
+    /// acknowledged.
     #[prost(uint64, optional, tag = "10")]
     pub follows: ::core::option::Option<u64>,
-    /// What the copy's snapshot sees; all zero: nothing that the stream carries.
+    /// The transactions visible to the copy's snapshot. All zero: none that the stream carries.
     #[prost(message, optional, tag = "11")]
     pub seen: ::core::option::Option<Seen>,
-    /// `base` is a time of the source's: a transaction may have committed at it, and a copy that begins again keeps it.
+    /// `base` is a time on the source's clock: a transaction may have committed at exactly that time,
+    /// and a restarted copy reuses it.
     #[prost(bool, tag = "12")]
     pub at_source_time: bool,
 }
-/// The transactions that a copy's snapshot sees, by the numbers that their server gave them.
+/// The transactions visible to a copy's snapshot, by the source server's transaction IDs.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Seen {
     #[prost(uint32, tag = "1")]
@@ -303,13 +306,14 @@ pub struct ApplyRequest {
     pub safe_time: u64,
     #[prost(message, repeated, tag = "6")]
     pub work: ::prost::alloc::vec::Vec<Decided>,
-    /// Whether a key has one writer, because no clock orders two.
+    /// Only one stream may write a given key, because no common clock could order two.
     #[prost(bool, tag = "7")]
     pub one_writer: bool,
-    /// Where the log says the safe time.
+    /// The transaction log position at which the safe time is recorded.
     #[prost(uint64, tag = "8")]
     pub safe_position: u64,
-    /// Parts of tables whose missing rows come with a copy that the log asks for in a later entry.
+    /// Table parts whose missing rows will arrive with a copy that a later transaction log entry
+    /// requests.
     #[prost(message, repeated, tag = "9")]
     pub awaited: ::prost::alloc::vec::Vec<TablePart>,
 }
@@ -350,26 +354,28 @@ pub mod decided {
         LocalHorizon(super::LocalHorizon),
     }
 }
-/// The stream has left the log: throw away what is undecided of it, and take nothing of it any more.
+/// The stream has been removed from the transaction log: discard its undecided records, and accept
+/// no more from it.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LeftWork {
     #[prost(uint32, tag = "1")]
     pub stream: u32,
-    /// But for these branches, which are decided later; sorted or not.
+    /// Branches to retain because they are decided later, in any order.
     #[prost(message, repeated, tag = "2")]
     pub kept: ::prost::alloc::vec::Vec<BranchId>,
 }
-/// What readers see of one stream's part of a table changes here.
+/// Changes which rows of one stream's part of a table are visible.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TurnWork {
     #[prost(uint32, tag = "1")]
     pub stream: u32,
     #[prost(uint32, tag = "2")]
     pub table: u32,
-    /// The base of the copy that is on its way, or shown; absent: nothing is seen from the time on.
+    /// The base time of the copy that is in progress or becoming visible. Absent: no rows are visible
+    /// from `time` on.
     #[prost(uint64, optional, tag = "3")]
     pub base: ::core::option::Option<u64>,
-    /// From this hybrid time on; absent: the copy is on its way.
+    /// The hybrid time at which the change takes effect. Absent: the copy is in progress.
     #[prost(uint64, optional, tag = "4")]
     pub time: ::core::option::Option<u64>,
 }
@@ -403,7 +409,7 @@ pub struct ReadRequest {
     pub tablet: ::prost::alloc::string::String,
     #[prost(uint32, tag = "2")]
     pub table: u32,
-    /// The read point: a log position and a hybrid time.
+    /// The read point: a transaction log position and a hybrid time.
     #[prost(uint64, tag = "3")]
     pub position: u64,
     #[prost(uint64, tag = "4")]
@@ -428,7 +434,7 @@ pub struct ReadResponse {
 pub struct VersionedRow {
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
-    /// Absent: a delete.
+    /// Absent for a delete.
     #[prost(message, optional, tag = "2")]
     pub row: ::core::option::Option<super::super::cdc::v1::Row>,
     #[prost(uint64, tag = "3")]
@@ -450,7 +456,7 @@ pub struct BindingRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BindingResponse {
-    /// Absent before any owner has announced itself.
+    /// Absent until an owner has announced itself.
     #[prost(string, optional, tag = "1")]
     pub log_id: ::core::option::Option<::prost::alloc::string::String>,
     #[prost(uint64, tag = "2")]
@@ -478,7 +484,7 @@ pub struct StatsResponse {
 pub struct LocalTransactionId {
     #[prost(uint64, tag = "1")]
     pub hybrid_time: u64,
-    /// The epoch of the owner that gave it.
+    /// The epoch of the owner that assigned the ID.
     #[prost(uint64, tag = "2")]
     pub node: u64,
 }
@@ -488,10 +494,10 @@ pub struct StoreLocalRequest {
     pub tablet: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "2")]
     pub transaction: ::core::option::Option<LocalTransactionId>,
-    /// How many records of the transaction this tablet was sent before.
+    /// The number of the transaction's records sent to this tablet earlier.
     #[prost(uint32, tag = "3")]
     pub follows: u32,
-    /// All of them are durable when this one is answered.
+    /// This is the last record: all are durable when the call returns.
     #[prost(bool, tag = "4")]
     pub last: bool,
     #[prost(message, repeated, tag = "5")]
@@ -501,10 +507,10 @@ pub struct StoreLocalRequest {
 pub struct LocalWrite {
     #[prost(uint32, tag = "1")]
     pub table: u32,
-    /// Encoded as in Write, from bytes that sort as the columns' types do.
+    /// Encoded as in Write, from bytes that sort in the order of the columns' types.
     #[prost(bytes = "bytes", tag = "2")]
     pub key: ::prost::bytes::Bytes,
-    /// That of a delete has the key's columns only.
+    /// For a delete, only the key columns.
     #[prost(message, optional, tag = "3")]
     pub row: ::core::option::Option<super::super::cdc::v1::Row>,
     #[prost(bool, tag = "4")]
@@ -535,16 +541,16 @@ pub mod read_local_request {
         Range(super::LocalRange),
     }
 }
-/// The version that each key shows, deletes included.
+/// Reads the visible version of each key, including deletes.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LocalKeys {
     #[prost(bytes = "bytes", repeated, tag = "1")]
     pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// Else rows come without their values.
+    /// Return the rows' values. Otherwise they are omitted.
     #[prost(bool, tag = "2")]
     pub whole: bool,
 }
-/// Each bound is a key, or its first columns.
+/// Each bound is a key or its leading columns.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LocalRange {
     #[prost(bytes = "bytes", tag = "1")]
@@ -564,7 +570,7 @@ pub struct TrimLocalRequest {
     pub tablet: ::prost::alloc::string::String,
     #[prost(uint64, tag = "2")]
     pub heard: u64,
-    /// `next` of the answer before; empty at first.
+    /// `next` of the previous response; empty in the first request.
     #[prost(bytes = "bytes", tag = "3")]
     pub from: ::prost::bytes::Bytes,
 }
@@ -602,7 +608,7 @@ pub struct LocalCommitted {
     #[prost(message, repeated, tag = "3")]
     pub records: ::prost::alloc::vec::Vec<LocalRecords>,
 }
-/// How many provisional records of a transaction a tablet holds.
+/// The number of a transaction's provisional records on one tablet.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LocalRecords {
     #[prost(uint32, tag = "1")]
@@ -614,19 +620,19 @@ pub struct LocalRecords {
 pub struct LocalHorizon {
     #[prost(uint64, tag = "1")]
     pub ids_below: u64,
-    /// Transactions below this one that have not committed are aborted.
+    /// Uncommitted transactions with a lower ID are aborted.
     #[prost(message, optional, tag = "2")]
     pub ended_below: ::core::option::Option<LocalTransactionId>,
     /// The oldest snapshot.
     #[prost(uint64, tag = "3")]
     pub pinned: u64,
-    /// What was replaced up to this time may go.
+    /// Row versions replaced up to this time may be removed.
     #[prost(uint64, tag = "4")]
     pub aged: u64,
     #[prost(uint32, tag = "5")]
     pub max_versions: u32,
 }
-/// The binary details of a status: how the call ended when it did not do what was asked.
+/// The binary details of a status: why the call failed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TabletError {
     #[prost(oneof = "tablet_error::Error", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
@@ -640,7 +646,7 @@ pub mod tablet_error {
         OutOfOrder(super::OutOfOrder),
         #[prost(message, tag = "2")]
         HeardOther(super::HeardOther),
-        /// A higher epoch was seen: this one.
+        /// The higher epoch that the tablet has seen.
         #[prost(uint64, tag = "3")]
         Fenced(u64),
         #[prost(string, tag = "4")]
@@ -649,10 +655,10 @@ pub mod tablet_error {
         Refused(::prost::alloc::string::String),
         #[prost(message, tag = "6")]
         TooOld(super::TooOld),
-        /// It may have happened and it may not.
+        /// The outcome is unknown.
         #[prost(string, tag = "7")]
         Indeterminate(::prost::alloc::string::String),
-        /// An I/O error or a failed barrier: final for the process that holds the tablet.
+        /// An I/O error or a failed sync, which is fatal for the tablet's process.
         #[prost(string, tag = "8")]
         Poisoned(::prost::alloc::string::String),
         #[prost(message, tag = "9")]
@@ -661,7 +667,7 @@ pub mod tablet_error {
         LacksRow(super::LacksRow),
     }
 }
-/// A write needs a row that is not here, and that a copy of the table has.
+/// A write needs a row that the tablet lacks and that a copy of the table contains.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LacksRow {
     #[prost(uint32, tag = "1")]
@@ -792,7 +798,7 @@ pub mod tablet_service_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// A new owner announces its epoch before it reads what the tablet holds.
+        /// Announces a new owner's epoch, before the owner reads the tablet's state.
         pub async fn announce(
             &mut self,
             request: impl tonic::IntoRequest<super::AnnounceRequest>,
@@ -817,7 +823,7 @@ pub mod tablet_service_client {
                 .insert(GrpcMethod::new("untorn.tablet.v1.TabletService", "Announce"));
             self.inner.unary(req, path, codec).await
         }
-        /// A new puller of a stream announces its epoch and learns the mark held for its stream.
+        /// Announces the epoch of a stream's new puller. Returns the stream's watermark.
         pub async fn announce_puller(
             &mut self,
             request: impl tonic::IntoRequest<super::AnnouncePullerRequest>,
@@ -841,7 +847,7 @@ pub mod tablet_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Stores provisional records; answers once they are durable.
+        /// Stores provisional records. Returns once they are durable.
         pub async fn write_provisional(
             &mut self,
             request: impl tonic::IntoRequest<super::WriteProvisionalRequest>,
@@ -893,7 +899,7 @@ pub mod tablet_service_client {
                 .insert(GrpcMethod::new("untorn.tablet.v1.TabletService", "StageChunk"));
             self.inner.unary(req, path, codec).await
         }
-        /// Throws staged chunks away that nothing will adopt.
+        /// Discards staged chunks that no branch will adopt.
         pub async fn drop_chunks(
             &mut self,
             request: impl tonic::IntoRequest<super::DropChunksRequest>,
@@ -918,7 +924,8 @@ pub mod tablet_service_client {
                 .insert(GrpcMethod::new("untorn.tablet.v1.TabletService", "DropChunks"));
             self.inner.unary(req, path, codec).await
         }
-        /// The row with its unchanged columns filled, from the newest earlier write of the key that it had.
+        /// Returns the row with its unchanged columns filled in from the latest earlier write of its old
+        /// key.
         pub async fn fill(
             &mut self,
             request: impl tonic::IntoRequest<super::FillRequest>,
@@ -987,7 +994,7 @@ pub mod tablet_service_client {
                 .insert(GrpcMethod::new("untorn.tablet.v1.TabletService", "Apply"));
             self.inner.unary(req, path, codec).await
         }
-        /// Reads a page of rows; waits until the tablet has heard the log up to the read point.
+        /// Reads a page of rows. Waits until the tablet has received the decisions up to the read point.
         pub async fn read(
             &mut self,
             request: impl tonic::IntoRequest<super::ReadRequest>,
@@ -1052,7 +1059,8 @@ pub mod tablet_service_client {
                 .insert(GrpcMethod::new("untorn.tablet.v1.TabletService", "Stats"));
             self.inner.unary(req, path, codec).await
         }
-        /// The log that the tablet belongs to, and what it has seen of it. Changes nothing.
+        /// Returns the transaction log that the tablet belongs to, and how much of it the tablet has
+        /// received. Changes nothing.
         pub async fn binding(
             &mut self,
             request: impl tonic::IntoRequest<super::BindingRequest>,
@@ -1077,7 +1085,7 @@ pub mod tablet_service_client {
                 .insert(GrpcMethod::new("untorn.tablet.v1.TabletService", "Binding"));
             self.inner.unary(req, path, codec).await
         }
-        /// Stores a provisional record of a transaction on tables of one's own.
+        /// Stores a provisional record of a local transaction.
         pub async fn store_local(
             &mut self,
             request: impl tonic::IntoRequest<super::StoreLocalRequest>,
@@ -1102,7 +1110,7 @@ pub mod tablet_service_client {
                 .insert(GrpcMethod::new("untorn.tablet.v1.TabletService", "StoreLocal"));
             self.inner.unary(req, path, codec).await
         }
-        /// Reads a table of one's own; waits until the tablet has heard the log up to the position.
+        /// Reads a local table. Waits until the tablet has received the decisions up to the position.
         pub async fn read_local(
             &mut self,
             request: impl tonic::IntoRequest<super::ReadLocalRequest>,
@@ -1124,7 +1132,7 @@ pub mod tablet_service_client {
                 .insert(GrpcMethod::new("untorn.tablet.v1.TabletService", "ReadLocal"));
             self.inner.unary(req, path, codec).await
         }
-        /// Collects some versions of the tables of one's own.
+        /// Garbage-collects a batch of old row versions of local tables.
         pub async fn trim_local(
             &mut self,
             request: impl tonic::IntoRequest<super::TrimLocalRequest>,
@@ -1164,7 +1172,7 @@ pub mod tablet_service_server {
     /// Generated trait containing gRPC methods that should be implemented for use with TabletServiceServer.
     #[async_trait]
     pub trait TabletService: std::marker::Send + std::marker::Sync + 'static {
-        /// A new owner announces its epoch before it reads what the tablet holds.
+        /// Announces a new owner's epoch, before the owner reads the tablet's state.
         async fn announce(
             &self,
             request: tonic::Request<super::AnnounceRequest>,
@@ -1172,12 +1180,12 @@ pub mod tablet_service_server {
             tonic::Response<super::AnnounceResponse>,
             tonic::Status,
         >;
-        /// A new puller of a stream announces its epoch and learns the mark held for its stream.
+        /// Announces the epoch of a stream's new puller. Returns the stream's watermark.
         async fn announce_puller(
             &self,
             request: tonic::Request<super::AnnouncePullerRequest>,
         ) -> std::result::Result<tonic::Response<super::StreamMark>, tonic::Status>;
-        /// Stores provisional records; answers once they are durable.
+        /// Stores provisional records. Returns once they are durable.
         async fn write_provisional(
             &self,
             request: tonic::Request<super::WriteProvisionalRequest>,
@@ -1193,7 +1201,7 @@ pub mod tablet_service_server {
             tonic::Response<super::StageChunkResponse>,
             tonic::Status,
         >;
-        /// Throws staged chunks away that nothing will adopt.
+        /// Discards staged chunks that no branch will adopt.
         async fn drop_chunks(
             &self,
             request: tonic::Request<super::DropChunksRequest>,
@@ -1201,7 +1209,8 @@ pub mod tablet_service_server {
             tonic::Response<super::DropChunksResponse>,
             tonic::Status,
         >;
-        /// The row with its unchanged columns filled, from the newest earlier write of the key that it had.
+        /// Returns the row with its unchanged columns filled in from the latest earlier write of its old
+        /// key.
         async fn fill(
             &self,
             request: tonic::Request<super::FillRequest>,
@@ -1219,7 +1228,7 @@ pub mod tablet_service_server {
             &self,
             request: tonic::Request<super::ApplyRequest>,
         ) -> std::result::Result<tonic::Response<super::Applied>, tonic::Status>;
-        /// Reads a page of rows; waits until the tablet has heard the log up to the read point.
+        /// Reads a page of rows. Waits until the tablet has received the decisions up to the read point.
         async fn read(
             &self,
             request: tonic::Request<super::ReadRequest>,
@@ -1233,12 +1242,13 @@ pub mod tablet_service_server {
             &self,
             request: tonic::Request<super::StatsRequest>,
         ) -> std::result::Result<tonic::Response<super::StatsResponse>, tonic::Status>;
-        /// The log that the tablet belongs to, and what it has seen of it. Changes nothing.
+        /// Returns the transaction log that the tablet belongs to, and how much of it the tablet has
+        /// received. Changes nothing.
         async fn binding(
             &self,
             request: tonic::Request<super::BindingRequest>,
         ) -> std::result::Result<tonic::Response<super::BindingResponse>, tonic::Status>;
-        /// Stores a provisional record of a transaction on tables of one's own.
+        /// Stores a provisional record of a local transaction.
         async fn store_local(
             &self,
             request: tonic::Request<super::StoreLocalRequest>,
@@ -1246,12 +1256,12 @@ pub mod tablet_service_server {
             tonic::Response<super::StoreLocalResponse>,
             tonic::Status,
         >;
-        /// Reads a table of one's own; waits until the tablet has heard the log up to the position.
+        /// Reads a local table. Waits until the tablet has received the decisions up to the position.
         async fn read_local(
             &self,
             request: tonic::Request<super::ReadLocalRequest>,
         ) -> std::result::Result<tonic::Response<super::ReadResponse>, tonic::Status>;
-        /// Collects some versions of the tables of one's own.
+        /// Garbage-collects a batch of old row versions of local tables.
         async fn trim_local(
             &self,
             request: tonic::Request<super::TrimLocalRequest>,

@@ -1,4 +1,4 @@
-//! Tablets that a service names and the log does not know: children of splits and merges, and whatever the store lists.
+//! Adopts tablets that a service reports but the transaction log does not know: children of splits and merges, and any others that the store lists.
 
 use super::client::TabletClient;
 use super::decode::CdcDecoder;
@@ -18,13 +18,13 @@ use tokio::time::Instant;
 pub(super) struct Adopter {
     client: Arc<TabletClient>,
     configured: ServiceNames,
-    /// The stream of the configuration that this one came from, or is.
+    /// The configured stream that this one descends from, or this stream itself.
     root: String,
-    /// The tablets whose streams the log knows.
+    /// The tablets whose streams the transaction log knows.
     known: FxHashSet<String>,
-    /// Whether logs that are read from their beginning bring every row. After a copy, what committed before it is discarded.
+    /// Whether reading a log from its beginning yields every row. After a copy it does not: whatever committed before the copy is discarded.
     is_from_beginning: bool,
-    list_at: Instant,
+    next_list_at: Instant,
 }
 
 impl Adopter {
@@ -36,25 +36,25 @@ impl Adopter {
         client.entries.iter().for_each(|entry| _ = adopted.remove(&entry.name));
         known.extend(adopted);
         let is_from_beginning = resume.terms.copied_at == HybridTime::MIN;
-        Self { client, configured, root: root.to_owned(), known, is_from_beginning, list_at: Instant::now() }
+        Self { client, configured, root: root.to_owned(), known, is_from_beginning, next_list_at: Instant::now() }
     }
 
-    /// The streams of these tablets, which a record at this position names.
+    /// Returns the stream names for these tablets, which the record at `at` refers to.
     pub(super) fn streams(&self, at: OpId, tablets: &[String]) -> Result<NewTablets, SourceError> {
         let stream = |tablet: &String| {
             let is_taken = || self.client.entries.iter().any(|entry| entry.name == *tablet);
-            let is_name = (1..=CDC_NAME_BYTES_MAX).contains(&tablet.len()) && !tablet.contains(char::is_control);
+            let is_valid_name = (1..=CDC_NAME_BYTES_MAX).contains(&tablet.len()) && !tablet.contains(char::is_control);
             match self.configured.get(tablet) {
                 Some(stream) => Ok(stream.clone()),
-                None if is_name && !is_taken() => Ok(tablet.clone()),
-                None => Err(self.client.faults().unread(at, tablet, "whose name no new stream can have")),
+                None if is_valid_name && !is_taken() => Ok(tablet.clone()),
+                None => Err(self.client.errors().unreadable_tablet(at, tablet, "whose name no new stream can have")),
             }
         };
         Ok(NewTablets { names: tablets.iter().map(stream).collect::<Result<_, _>>()?, root: self.root.clone() })
     }
 
-    /// What the log must know before these records, which follow this position.
-    pub(super) async fn before(
+    /// Returns the notice of new tablets that must be logged before these records, which follow `after`.
+    pub(super) async fn discover(
         &mut self,
         after: OpId,
         records: &[pb::CdcRecord],
@@ -68,9 +68,9 @@ impl Adopter {
                     new.extend(split.children.iter().filter(|child| self.known.insert((*child).clone())).cloned());
                 }
                 Some(Record::Commit(commit)) => {
-                    let counts = || commit.transaction.clone().is_some_and(|id| !decoder.discards(&id.into(), commit));
+                    let is_relevant = || commit.transaction.clone().is_some_and(|id| !decoder.discards(&id.into(), commit));
                     for pb::InvolvedTablet { tablet, .. } in &commit.involved {
-                        if !self.known.contains(tablet) && counts() {
+                        if !self.known.contains(tablet) && is_relevant() {
                             self.check_exists(at, tablet).await?;
                             self.known.insert(tablet.clone());
                             new.push(tablet.clone());
@@ -87,25 +87,24 @@ impl Adopter {
         Ok(Some(Notice::Children(identity.to_string(), self.streams(after, &new)?)))
     }
 
-    /// A new tablet may write nothing together with others: only the store's list tells of it.
+    /// Returns the new tablets in the store's list. It is the only way to discover a tablet that shares no transaction with others.
     async fn newly_listed(&mut self) -> Vec<String> {
-        if Instant::now() < self.list_at {
+        if Instant::now() < self.next_list_at {
             return Vec::new();
         }
-        self.list_at = Instant::now() + Duration::from_millis(CDC_LIST_EVERY_MS);
+        self.next_list_at = Instant::now() + Duration::from_millis(CDC_LIST_EVERY_MS);
         let mut all = self.client.list().await.map(|listed| listed.all_tablets).unwrap_or_default();
         all.retain(|tablet| self.known.insert(tablet.clone()));
         all
     }
 
-    /// A Commit record may name a child before its parent's Split record is read. But a stream holds safe time from the moment in
-    /// which it is adopted, so a mere slip must not make one.
+    /// Checks that a tablet exists. A Commit record may name a child before its parent's Split record is read. But a stream holds back safe time as soon as it is adopted, so a mistaken name must not create one.
     async fn check_exists(&self, at: OpId, tablet: &String) -> Result<(), SourceError> {
-        let faults = self.client.faults();
-        match self.client.find(tablet).await.map_err(|status| faults.status(&status, "ListTablets"))? {
-            None => Err(faults.unread(at, tablet, "no server lists")),
+        let errors = self.client.errors();
+        match self.client.find(tablet).await.map_err(|status| errors.status(&status, "ListTablets"))? {
+            None => Err(errors.unreadable_tablet(at, tablet, "no server lists")),
             Some(listed) if listed.all_tablets.is_empty() && !self.is_from_beginning => {
-                Err(faults.unread(at, tablet, "whose rows the copy may lack, because `all_tablets` is empty"))
+                Err(errors.unreadable_tablet(at, tablet, "whose rows the copy may lack, because `all_tablets` is empty"))
             }
             Some(_) => Ok(()),
         }

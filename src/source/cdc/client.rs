@@ -1,15 +1,15 @@
-//! Calls on one tablet, at whichever server has it.
+//! Calls to one tablet, on whichever server hosts it.
 //!
-//! It is looked for when a call fails: at its entry's addresses, at those that the store's servers name, and at other entries'.
+//! When a call fails, the tablet is searched for at its configured addresses, at those that the store's servers advertise, and at those of other entries.
 
 use super::entry::CdcTablet;
-use super::fault::ServiceFaults;
+use super::error::ServiceErrors;
 use super::history::Identity;
 use crate::access::{Address, BadAddress, ClientKeys};
 use crate::limits::{CALL_MS, CDC_SILENT_MS, GRPC_MESSAGE_BYTES_MAX, LONG_POLL_MS, STREAMS_MAX};
 use crate::proto::cdc as pb;
 use crate::proto::cdc::cdc_service_client::CdcServiceClient;
-use crate::proto::transport::whole;
+use crate::proto::transport::complete_response;
 use crate::source::SourceError;
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -20,9 +20,9 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 use tracing::info;
 
-const SILENT_AFTER: Duration = Duration::from_millis(CDC_SILENT_MS);
-/// How soon a tablet that is nowhere is looked for again.
-const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(200);
+const UNRESPONSIVE_AFTER: Duration = Duration::from_millis(CDC_SILENT_MS);
+/// The delay before searching again for a tablet that no server lists.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Clone)]
 struct CdcServer {
@@ -39,35 +39,35 @@ impl CdcServer {
     }
 
     async fn list(&self) -> Result<pb::ListTabletsResponse, Status> {
-        let listed = timeout(SILENT_AFTER, self.client.clone().list_tablets(pb::ListTabletsRequest {})).await;
+        let listed = timeout(UNRESPONSIVE_AFTER, self.client.clone().list_tablets(pb::ListTabletsRequest {})).await;
         listed.map_err(|_| Status::unavailable("ListTablets has no answer"))?.map(Response::into_inner)
     }
 }
 
 pub(super) struct TabletClient {
     pub(super) entry: CdcTablet,
-    /// All of the configuration.
+    /// All configured entries.
     pub(super) entries: Arc<[CdcTablet]>,
     server: Mutex<CdcServer>,
-    /// Addresses that servers have named.
-    named: Mutex<Vec<String>>,
-    /// As the stream has it now.
+    /// Addresses that servers have advertised.
+    advertised: Mutex<Vec<String>>,
+    /// The stream's current identity.
     pub(super) identity: Mutex<Identity>,
 }
 
 impl TabletClient {
     pub(super) fn new(entry: CdcTablet, entries: Arc<[CdcTablet]>) -> Result<Self, BadAddress> {
         let server = Mutex::new(CdcServer::new(entry.urls.first().map_or("", String::as_str), entry.keys.clone())?);
-        Ok(Self { entry, entries, server, named: Mutex::default(), identity: Mutex::default() })
+        Ok(Self { entry, entries, server, advertised: Mutex::default(), identity: Mutex::default() })
     }
 
-    /// For another tablet of the same store, which is looked for where this one is.
-    pub(super) fn of(&self, tablet: &str) -> Self {
+    /// Returns a client for another tablet of the same store, starting from this tablet's addresses.
+    pub(super) fn for_tablet(&self, tablet: &str) -> Self {
         Self {
             entry: CdcTablet { name: tablet.to_owned(), tablet: tablet.to_owned(), ..self.entry.clone() },
             entries: Arc::clone(&self.entries),
             server: Mutex::new(self.server()),
-            named: Mutex::new(self.named.lock().clone()),
+            advertised: Mutex::new(self.advertised.lock().clone()),
             identity: Mutex::default(),
         }
     }
@@ -76,12 +76,12 @@ impl TabletClient {
         self.server.lock().clone()
     }
 
-    pub(super) fn faults(&self) -> ServiceFaults {
+    pub(super) fn errors(&self) -> ServiceErrors {
         let CdcTablet { name, tablet, .. } = &self.entry;
-        ServiceFaults { name: name.clone(), url: self.server.lock().url.clone(), tablet: tablet.clone() }
+        ServiceErrors { name: name.clone(), url: self.server.lock().url.clone(), tablet: tablet.clone() }
     }
 
-    /// Makes a call where the tablet is.
+    /// Makes a call to the server that hosts the tablet.
     pub(super) async fn call<M: Clone, T, F: Future<Output = Result<Response<T>, Status>>>(
         &self,
         message: M,
@@ -90,16 +90,16 @@ impl TabletClient {
         let once = |message: M| {
             let mut request = Request::new(message);
             request.set_timeout(Duration::from_millis(LONG_POLL_MS + CALL_MS));
-            whole(call(self.server().client, request))
+            complete_response(call(self.server().client, request))
         };
-        let answer = match once(message.clone()).await {
+        let response = match once(message.clone()).await {
             Err(status) if status.code() != Code::Unimplemented && self.relocate(&status).await? => once(message).await,
-            answer => answer,
+            response => response,
         };
-        answer.map(Response::into_inner)
+        response.map(Response::into_inner)
     }
 
-    /// Whether an answer beside the stream is of the stream's history. If not, the stream finds out what that means.
+    /// Checks that a response outside the stream belongs to the stream's history. A mismatch is retried: the stream itself determines what it means.
     pub(super) fn check_history(&self, call: &str, history: &str) -> Result<(), SourceError> {
         let known = self.identity.lock().history.clone();
         if history == known {
@@ -111,17 +111,17 @@ impl TabletClient {
         ))
     }
 
-    /// What a server of the store lists: the tablet's own, if it answers.
+    /// Returns the tablet list from a server of the store, preferably the tablet's own.
     pub(super) async fn list(&self) -> Result<pb::ListTabletsResponse, Status> {
-        let own = self.server().list().await.inspect(|listed| self.learn(listed));
+        let own = self.server().list().await.inspect(|listed| self.store_addresses(listed));
         let Err(status) = own else { return own };
-        self.ask_all(false).await.into_iter().find_map(|(_, listed)| listed.ok()).ok_or(status)
+        self.list_all(false).await.into_iter().find_map(|(_, listed)| listed.ok()).ok_or(status)
     }
 
-    /// What a server lists that has this tablet, if one has.
+    /// Returns the list of a server that knows this tablet, if there is one.
     pub(super) async fn find(&self, tablet: &String) -> Result<Option<pb::ListTabletsResponse>, Status> {
         let mut failed = Ok(None);
-        for (_, listed) in self.ask_all(true).await {
+        for (_, listed) in self.list_all(true).await {
             match listed {
                 Ok(listed) if listed.tablets.contains(tablet) || listed.all_tablets.contains(tablet) => {
                     return Ok(Some(listed));
@@ -133,62 +133,62 @@ impl TabletClient {
         failed
     }
 
-    /// Looks for the tablet at other servers after a call ended so; whether one has it.
+    /// Searches other servers for the tablet after a call failed with `status`. Returns whether it was found.
     ///
     /// # Errors
-    /// It is not where it was, and a server that may have it does not answer.
+    /// The tablet has moved, and a server that may host it does not respond.
     pub(super) async fn relocate(&self, status: &Status) -> Result<bool, Status> {
-        let (from, has_left, begun) = (self.server().url, status.code() == Code::NotFound, Instant::now());
-        // Another entry's server may be another store's: without a history nothing tells its tablet from this one.
+        let (from, has_moved, started_at) = (self.server().url, status.code() == Code::NotFound, Instant::now());
+        // Another entry's server may belong to another store. Without a history, its tablet cannot be distinguished from this one.
         let is_unique = self.entries.iter().filter(|entry| entry.tablet == self.entry.tablet).count() <= 1;
-        let everywhere = is_unique && (has_left || !self.identity.lock().history.is_empty());
-        while has_left || self.addresses(everywhere).len() > 1 {
-            let mut lists = self.ask_all(everywhere).await;
-            // Each gets its turn, should several list it.
-            let next = lists.iter().position(|(server, _)| server.url == from).map_or(0, |place| place + 1);
+        let everywhere = is_unique && (has_moved || !self.identity.lock().history.is_empty());
+        while has_moved || self.addresses(everywhere).len() > 1 {
+            let mut lists = self.list_all(everywhere).await;
+            // If several servers list the tablet, they are tried in turn.
+            let next = lists.iter().position(|(server, _)| server.url == from).map_or(0, |index| index + 1);
             lists.rotate_left(next);
-            let (is_alone, mut unanswered) = (lists.len() <= 1, None);
+            let (is_alone, mut unreachable) = (lists.len() <= 1, None);
             for (server, listed) in lists {
                 match listed {
                     Ok(listed) if !listed.tablets.contains(&self.entry.tablet) => {}
-                    Ok(_) if server.url == from => return Ok(has_left && !is_alone),
+                    Ok(_) if server.url == from => return Ok(has_moved && !is_alone),
                     Ok(_) => {
                         info!(stream = self.entry.name, from, to = server.url, "the tablet is read at another server");
                         *self.server.lock() = server;
                         return Ok(true);
                     }
-                    Err(_) => unanswered = Some(server.url),
+                    Err(_) => unreachable = Some(server.url),
                 }
             }
-            if let Some(url) = unanswered.filter(|_| has_left) {
+            if let Some(url) = unreachable.filter(|_| has_moved) {
                 return Err(Status::unavailable(format!("the tablet is not here, and {url} does not answer")));
             }
-            if !has_left || is_alone || begun.elapsed() > SILENT_AFTER {
+            if !has_moved || is_alone || started_at.elapsed() > UNRESPONSIVE_AFTER {
                 break;
             }
-            sleep(LOOK_AGAIN_AFTER).await;
+            sleep(SEARCH_INTERVAL).await;
         }
         Ok(false)
     }
 
-    /// Asks every server for its tablets, also those that the first ones name.
-    async fn ask_all(&self, everywhere: bool) -> Vec<(CdcServer, Result<pb::ListTabletsResponse, Status>)> {
+    /// Lists the tablets of every server, including the servers that the first responses advertise.
+    async fn list_all(&self, everywhere: bool) -> Vec<(CdcServer, Result<pb::ListTabletsResponse, Status>)> {
         let mut lists: Vec<(CdcServer, _)> = Vec::new();
         for _ in 0..2 {
             let mut addresses = self.addresses(everywhere);
-            addresses.retain(|(url, _)| lists.iter().all(|(asked, _)| asked.url != *url));
+            addresses.retain(|(url, _)| lists.iter().all(|(queried, _)| queried.url != *url));
             let servers: Vec<_> =
                 addresses.into_iter().filter_map(|(url, keys)| CdcServer::new(&url, keys).ok()).collect();
-            let answers = join_all(servers.iter().map(CdcServer::list)).await;
-            answers.iter().flatten().for_each(|listed| self.learn(listed));
-            lists.extend(servers.into_iter().zip(answers));
+            let responses = join_all(servers.iter().map(CdcServer::list)).await;
+            responses.iter().flatten().for_each(|listed| self.store_addresses(listed));
+            lists.extend(servers.into_iter().zip(responses));
         }
         lists
     }
 
     fn addresses(&self, everywhere: bool) -> Vec<(String, Option<Arc<ClientKeys>>)> {
-        let named = self.named.lock();
-        let own = self.entry.urls.iter().chain(named.iter()).map(|url| (url, &self.entry));
+        let advertised = self.advertised.lock();
+        let own = self.entry.urls.iter().chain(advertised.iter()).map(|url| (url, &self.entry));
         let others = self.entries.iter().filter(|_| everywhere);
         let mut seen = std::collections::BTreeSet::new();
         own.chain(others.flat_map(|entry| entry.urls.iter().map(move |url| (url, entry))))
@@ -197,37 +197,37 @@ impl TabletClient {
             .collect()
     }
 
-    /// Keeps the addresses that a server names. Without TLS they lead off this machine only where the configuration does.
-    fn learn(&self, listed: &pb::ListTabletsResponse) {
+    /// Stores the addresses that a server advertises. Without TLS, remote addresses are accepted only if the configuration has one too.
+    fn store_addresses(&self, listed: &pb::ListTabletsResponse) {
         let is_local = |url: &String| Address::from(url).is_loopback();
-        let anywhere = self.entry.keys.is_some() || !self.entry.urls.iter().all(is_local);
+        let allows_remote = self.entry.keys.is_some() || !self.entry.urls.iter().all(is_local);
         if !listed.servers.is_empty() {
-            let allowed = listed.servers.iter().filter(|url| anywhere || is_local(url));
-            *self.named.lock() = allowed.take(STREAMS_MAX).cloned().collect();
+            let allowed = listed.servers.iter().filter(|url| allows_remote || is_local(url));
+            *self.advertised.lock() = allowed.take(STREAMS_MAX).cloned().collect();
         }
     }
 }
 
-/// Since when a stream waits for an answer.
+/// Tracks how long a stream has been waiting for a response.
 #[derive(Default)]
-pub(super) struct Unanswered {
-    /// Of the poll on its way.
-    asked: Option<Instant>,
-    /// Of the first poll in a row that failed.
-    failed: Option<Instant>,
+pub(super) struct PollTimer {
+    /// When the poll in flight was sent.
+    sent_at: Option<Instant>,
+    /// When the first of the consecutive failed polls was sent.
+    failing_since: Option<Instant>,
 }
 
-impl Unanswered {
-    pub(super) fn asks(&mut self) {
-        self.asked = Some(Instant::now());
+impl PollTimer {
+    pub(super) fn start(&mut self) {
+        self.sent_at = Some(Instant::now());
     }
 
-    pub(super) fn ends(&mut self, is_answered: bool) {
-        self.failed = self.failed.or(self.asked.take()).filter(|_| !is_answered);
+    pub(super) fn finish(&mut self, got_response: bool) {
+        self.failing_since = self.failing_since.or(self.sent_at.take()).filter(|_| !got_response);
     }
 
-    /// For how long, if that is worth a word.
-    pub(super) fn long(&self) -> Option<Duration> {
-        self.failed.or(self.asked).map(|since| since.elapsed()).filter(|waited| *waited >= SILENT_AFTER)
+    /// Returns how long the stream has waited, if that is long enough to report.
+    pub(super) fn overdue(&self) -> Option<Duration> {
+        self.failing_since.or(self.sent_at).map(|since| since.elapsed()).filter(|waited| *waited >= UNRESPONSIVE_AFTER)
     }
 }

@@ -1,13 +1,13 @@
-//! A tablet's rows at a named time, table by table and page by page.
+//! Reads a tablet's rows as of a given time, table by table and page by page.
 
 use super::client::TabletClient;
-use super::fault::RecordFault;
+use super::error::RecordError;
 use super::tables::{AnnouncedTables, key_of};
 use crate::coordinator::PublishedTable;
 use crate::limits::COPY_PAGE_BYTES;
 use crate::proto::cdc as pb;
 use crate::proto::wire::required;
-use crate::record::{HybridTime, Key, OpId, Row, Seen, TableSchema};
+use crate::record::{HybridTime, Key, OpId, Row, XidSnapshot, TableSchema};
 use crate::source::{Catalog, CopyReader, SnapshotTable, SourceError, SourceSnapshot};
 use async_trait::async_trait;
 use prost::Message;
@@ -20,8 +20,8 @@ pub(super) struct CdcSnapshot {
     time: HybridTime,
     schemas: BTreeMap<String, Vec<pb::Schema>>,
     tables: Vec<SnapshotTable>,
-    /// None: a transaction's time says whether the rows have it.
-    seen: Seen,
+    /// Always empty: a transaction's commit time determines whether the snapshot contains it.
+    visible_xids: XidSnapshot,
 }
 
 struct TableRows {
@@ -45,40 +45,40 @@ fn request(client: &TabletClient, time: HybridTime, table: &str) -> pb::GetRowsR
 }
 
 async fn get_rows(client: &TabletClient, request: pb::GetRowsRequest) -> Result<pb::GetRowsResponse, Status> {
-    client.call(request, |mut to, request| async move { to.get_rows(request).await }).await
+    client.call(request, |mut service, request| async move { service.get_rows(request).await }).await
 }
 
-pub(super) async fn is_served(client: &TabletClient) -> Result<bool, SourceError> {
-    // No store has rows of that time: whatever it answers, it knows the call.
-    let asked = get_rows(client, request(client, HybridTime::MIN, "")).await;
-    match asked {
+pub(super) async fn serves_copies(client: &TabletClient) -> Result<bool, SourceError> {
+    // No store has rows for that time. Any other response proves that it implements the call.
+    let result = get_rows(client, request(client, HybridTime::MIN, "")).await;
+    match result {
         Err(status) if status.code() == Code::Unimplemented => Ok(false),
-        // A server that says nothing has not said that it knows the call.
+        // A server that does not respond has not shown that it implements the call.
         Err(status) if matches!(status.code(), Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded) => {
-            Err(client.faults().status(&status, "GetRows"))
+            Err(client.errors().status(&status, "GetRows"))
         }
         _ => Ok(true),
     }
 }
 
-pub(super) async fn check_served(client: &TabletClient) -> Result<(), SourceError> {
-    if is_served(client).await? { Ok(()) } else { Err(client.faults().no_copies()) }
+pub(super) async fn check_serves_copies(client: &TabletClient) -> Result<(), SourceError> {
+    if serves_copies(client).await? { Ok(()) } else { Err(client.errors().no_copies()) }
 }
 
-async fn page(client: &TabletClient, request: pb::GetRowsRequest) -> Result<pb::GetRowsResponse, SourceError> {
-    let answer = get_rows(client, request).await.map_err(|status| client.faults().status(&status, "GetRows"))?;
-    client.check_history("GetRows", &answer.history).map(|()| answer)
+async fn fetch_page(client: &TabletClient, request: pb::GetRowsRequest) -> Result<pb::GetRowsResponse, SourceError> {
+    let response = get_rows(client, request).await.map_err(|status| client.errors().status(&status, "GetRows"))?;
+    client.check_history("GetRows", &response.history).map(|()| response)
 }
 
 impl CdcSnapshot {
     pub(super) async fn at(client: Arc<TabletClient>, time: HybridTime) -> Result<Self, SourceError> {
-        let mut listed = page(&client, request(&client, time, "")).await?.schemas;
+        let mut listed = fetch_page(&client, request(&client, time, "")).await?.schemas;
         listed.sort_by_key(|schema| schema.version);
         let mut schemas: BTreeMap<_, Vec<_>> = BTreeMap::new();
         listed.into_iter().for_each(|schema| schemas.entry(schema.table.clone()).or_default().push(schema));
         let published = schemas.keys().map(|name| PublishedTable { name: name.clone(), ..Default::default() });
         let tables = published.map(|published| SnapshotTable { published, estimate: None }).collect();
-        Ok(Self { client, time, schemas, tables, seen: Seen::default() })
+        Ok(Self { client, time, schemas, tables, visible_xids: XidSnapshot::default() })
     }
 }
 
@@ -88,8 +88,8 @@ impl SourceSnapshot for CdcSnapshot {
         OpId::ZERO
     }
 
-    fn seen(&self) -> &Seen {
-        &self.seen
+    fn visible_xids(&self) -> &XidSnapshot {
+        &self.visible_xids
     }
 
     fn tables(&self) -> &[SnapshotTable] {
@@ -97,21 +97,21 @@ impl SourceSnapshot for CdcSnapshot {
     }
 
     async fn read(&self, table: &str, catalog: Arc<dyn Catalog>) -> Result<Box<dyn CopyReader>, SourceError> {
-        let (mut tables, mut older, faults) = (AnnouncedTables::new(catalog), Vec::new(), self.client.faults());
+        let (mut tables, mut older, errors) = (AnnouncedTables::new(catalog), Vec::new(), self.client.errors());
         for schema in self.schemas.get(table).cloned().unwrap_or_default() {
-            older.push(tables.learn(schema).await.map_err(|fault| faults.refuse("GetRows", fault, None))?);
+            older.push(tables.register(schema).await.map_err(|error| errors.reject("GetRows", error, None))?);
         }
-        let newest = older.pop().ok_or_else(|| faults.stop("GetRows", format!("it has no table {table:?}")))?;
+        let newest = older.pop().ok_or_else(|| errors.violation("GetRows", format!("it has no table {table:?}")))?;
         let request = Some(request(&self.client, self.time, table));
         Ok(Box::new(TableRows { client: Arc::clone(&self.client), request, tables, newest, older }))
     }
 }
 
 impl TableRows {
-    fn row(&self, keyed: pb::KeyedRow) -> Result<(Key, Row), RecordFault> {
+    fn row(&self, keyed: pb::KeyedRow) -> Result<(Key, Row), RecordError> {
         let row = required("rows.row", keyed.row)?;
         if !row.unchanged_columns.is_empty() {
-            return Err(RecordFault::Breaks("rows", "a copied row leaves out columns".to_owned()));
+            return Err(RecordError::Violation("rows", "a copied row leaves out columns".to_owned()));
         }
         Ok((key_of(&keyed.key), self.tables.get(&self.newest.name)?.row(&keyed.key, row)?.0))
     }
@@ -133,14 +133,14 @@ impl CopyReader for TableRows {
 
     async fn next(&mut self) -> Result<Option<(Vec<(Key, Row)>, usize)>, SourceError> {
         let Some(request) = self.request.clone() else { return Ok(None) };
-        let answer = page(&self.client, request.clone()).await?;
-        let (bytes, faults) = (answer.encoded_len(), self.client.faults());
-        let (call, page) = (format!("GetRows of {}", request.table), answer.next_page);
+        let response = fetch_page(&self.client, request.clone()).await?;
+        let (bytes, errors) = (response.encoded_len(), self.client.errors());
+        let (call, page) = (format!("GetRows of {}", request.table), response.next_page);
         if !page.is_empty() && page == request.page {
-            return Err(faults.stop(&call, "`next_page` names the page that was asked for"));
+            return Err(errors.violation(&call, "`next_page` names the page that was asked for"));
         }
         self.request = (!page.is_empty()).then_some(pb::GetRowsRequest { page, ..request });
-        let rows: Result<_, _> = answer.rows.into_iter().map(|keyed| self.row(keyed)).collect();
-        Ok(Some((rows.map_err(|fault| faults.refuse(&call, fault, None))?, bytes)))
+        let rows: Result<_, _> = response.rows.into_iter().map(|keyed| self.row(keyed)).collect();
+        Ok(Some((rows.map_err(|error| errors.reject(&call, error, None))?, bytes)))
     }
 }

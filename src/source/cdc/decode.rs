@@ -1,9 +1,9 @@
-//! A service's answer as a batch, or what is wrong with it.
+//! Validates a service's response and decodes it into a batch.
 
 use super::entry::ServiceNames;
-use super::fault::{RecordFault, ServiceFaults};
+use super::error::{RecordError, ServiceErrors};
 use super::tables::{AnnouncedTables, key_of};
-use crate::coordinator::Terms;
+use crate::coordinator::StreamTerms;
 use crate::limits::{CDC_AHEAD_SECONDS_MAX, CDC_RECORD_BYTES_MAX, SOURCE_TRANSACTION_ID_BYTES_MAX};
 use crate::proto::cdc as pb;
 use crate::proto::cdc::cdc_record::Record as PbRecord;
@@ -15,101 +15,101 @@ use crate::source::{Catalog, SourceError};
 use prost::Message;
 use std::sync::Arc;
 
-/// Decodes the answers of one stream, in order.
+/// Decodes the responses of one stream, in order.
 pub struct CdcDecoder {
-    /// Tablets whose streams have other names.
+    /// Tablets whose stream name differs from the tablet name.
     renamed: ServiceNames,
-    terms: Terms,
+    terms: StreamTerms,
     tables: AnnouncedTables,
-    /// Shapes that came without a position: the next record's is theirs, so that they reach every tablet before it.
-    unplaced: Vec<TableSchema>,
-    /// The stream's Split record was taken: nothing may follow it.
+    /// Schemas that arrived without a position. They take the next record's, so that they reach every tablet before that record.
+    pending_schemas: Vec<TableSchema>,
+    /// Whether the stream's Split record has been decoded. Nothing may follow it.
     pub(super) has_ended: bool,
-    /// No record of this answer has a later time.
-    latest: HybridTime,
+    /// The latest time that a record of the current response may have.
+    max_time: HybridTime,
 }
 
 impl CdcDecoder {
-    /// For a stream that was just opened, among these streams of the configuration.
+    /// Creates the decoder for a newly opened stream. `streams` are the configured streams.
     #[must_use]
-    pub fn new(mut streams: ServiceNames, terms: Terms, catalog: Arc<dyn Catalog>) -> Self {
+    pub fn new(mut streams: ServiceNames, terms: StreamTerms, catalog: Arc<dyn Catalog>) -> Self {
         streams.retain(|tablet, stream| tablet != stream);
         Self {
             renamed: streams,
             terms,
             tables: AnnouncedTables::new(catalog),
-            unplaced: Vec::new(),
+            pending_schemas: Vec::new(),
             has_ended: false,
-            latest: HybridTime::MAX,
+            max_time: HybridTime::MAX,
         }
     }
 
-    /// The batch of an answer to a request for what comes after `after`; nothing of it if anything in it is wrong.
+    /// Decodes the response to a request for the records after `after`. If any part is invalid, the entire response is rejected.
     ///
     /// # Errors
-    /// What breaks the protocol, and what the catalog said.
+    /// A protocol violation, or the catalog's error.
     pub async fn decode(
         &mut self,
-        faults: &ServiceFaults,
+        errors: &ServiceErrors,
         after: OpId,
         response: pb::GetCdcRecordsResponse,
     ) -> Result<SourceBatch, SourceError> {
-        // Services that name no history never promised it.
-        self.latest = match response.sent_at_micros {
+        // A service that reports no history never promised this bound.
+        self.max_time = match response.sent_at_micros {
             sent @ 1.. if !response.history.is_empty() => {
                 HybridTime::from_micros(sent.saturating_add(CDC_AHEAD_SECONDS_MAX * 1_000_000))
             }
             _ => HybridTime::MAX,
         };
         for schema in response.schemas {
-            let numbered = self.tables.learn(schema).await.map_err(|fault| faults.record(after, fault, None))?;
-            self.unplaced.push(numbered);
+            let registered = self.tables.register(schema).await.map_err(|error| errors.record(after, error, None))?;
+            self.pending_schemas.push(registered);
         }
         let mut batch =
             SourceBatch { records: Vec::with_capacity(response.records.len()), upto: after, ..SourceBatch::default() };
         for record in response.records {
             let bytes = record.encoded_len();
-            let at = op_id("records.at", record.at).map_err(|fault| faults.record(batch.upto, fault.into(), None))?;
-            let refused = |fault| faults.record(at, fault, None);
-            self.check_place(after, batch.upto, at).map_err(|fault| refused(RecordFault::Breaks("order", fault)))?;
+            let at = op_id("records.at", record.at).map_err(|error| errors.record(batch.upto, error.into(), None))?;
+            let reject = |error| errors.record(at, error, None);
+            self.check_position(after, batch.upto, at).map_err(|error| reject(RecordError::Violation("order", error)))?;
             batch.upto = at;
             let record = match record.record {
-                Some(PbRecord::Schema(schema)) => Record::Schema(self.tables.learn(schema).await.map_err(refused)?),
+                Some(PbRecord::Schema(schema)) => Record::Schema(self.tables.register(schema).await.map_err(reject)?),
                 Some(PbRecord::Write(mut write)) => {
                     let transaction = transaction("write.transaction", write.transaction.take());
-                    let transaction = transaction.map_err(|fault| refused(fault.into()))?;
+                    let transaction = transaction.map_err(|error| reject(error.into()))?;
                     match self.write(at, write, bytes) {
                         Ok(write) => Record::Write { transaction, write },
-                        Err(_) if self.terms.given_up.contains(&transaction) => continue,
-                        Err(fault) => return Err(faults.record(at, fault, Some(&transaction))),
+                        Err(_) if self.terms.skipped.contains(&transaction) => continue,
+                        Err(error) => return Err(errors.record(at, error, Some(&transaction))),
                     }
                 }
                 Some(PbRecord::Commit(mut commit)) => {
                     let transaction = transaction("commit.transaction", commit.transaction.take());
-                    let transaction = transaction.map_err(|fault| refused(fault.into()))?;
-                    self.commit(&transaction, commit).map_err(|fault| faults.record(at, fault, Some(&transaction)))?
+                    let transaction = transaction.map_err(|error| reject(error.into()))?;
+                    self.commit(&transaction, commit).map_err(|error| errors.record(at, error, Some(&transaction)))?
                 }
-                // The poller has seen that the copy is newer.
+                // The poller has already checked that the copy is newer.
                 Some(PbRecord::Recopy(_)) => continue,
-                other => self.record(other).map_err(refused)?,
+                other => self.record(other).map_err(reject)?,
             };
-            if !self.unplaced.is_empty() {
-                batch.records.extend(self.unplaced.drain(..).map(|schema| (at, Record::Schema(schema))));
+            if !self.pending_schemas.is_empty() {
+                batch.records.extend(self.pending_schemas.drain(..).map(|schema| (at, Record::Schema(schema))));
             }
             batch.records.push((at, record));
             batch.bytes += bytes + size_of::<(OpId, Record)>();
         }
-        let upto = op_id("upto", response.upto).map_err(|fault| faults.record(batch.upto, fault.into(), None))?;
+        let upto = op_id("upto", response.upto).map_err(|error| errors.record(batch.upto, error.into(), None))?;
         if upto < batch.upto {
-            let fault = format!("`upto` is {upto}, below {}, which was reached", batch.upto);
-            return Err(faults.record(batch.upto, RecordFault::Breaks("order", fault), None));
+            let error = format!("`upto` is {upto}, below {}, which was reached", batch.upto);
+            return Err(errors.record(batch.upto, RecordError::Violation("order", error), None));
         }
         batch.upto = upto;
         batch.sent_at = HybridTime::from_micros(response.sent_at_micros);
         Ok(batch)
     }
 
-    fn check_place(&self, after: OpId, last: OpId, at: OpId) -> Result<(), String> {
+    fn check_position(&self, after: OpId, last: OpId, at: OpId) -> Result<(), String> {
         if at <= after {
             return Err(format!("the record lies at or below {after}, the position asked for"));
         }
@@ -125,15 +125,15 @@ impl CdcDecoder {
         Ok(())
     }
 
-    fn check_time(&self, time: HybridTime) -> Result<(), RecordFault> {
-        if time > self.latest {
-            let fault = format!("its time {time} lies more than {CDC_AHEAD_SECONDS_MAX} s after `sent_at_micros`");
-            return Err(RecordFault::Breaks("limits", fault));
+    fn check_time(&self, time: HybridTime) -> Result<(), RecordError> {
+        if time > self.max_time {
+            let error = format!("its time {time} lies more than {CDC_AHEAD_SECONDS_MAX} s after `sent_at_micros`");
+            return Err(RecordError::Violation("limits", error));
         }
         Ok(())
     }
 
-    fn record(&mut self, record: Option<PbRecord>) -> Result<Record, RecordFault> {
+    fn record(&mut self, record: Option<PbRecord>) -> Result<Record, RecordError> {
         Ok(match record {
             Some(PbRecord::Created(created)) => {
                 Record::Created { transaction: transaction("created.transaction", created.transaction)? }
@@ -166,24 +166,24 @@ impl CdcDecoder {
                 self.has_ended = true;
                 Record::Split { children: split.children.into_iter().map(|child| self.stream_of(child)).collect() }
             }
-            _ => return Err(RecordFault::Unknown("a record")),
+            _ => return Err(RecordError::Unknown("a record")),
         })
     }
 
-    /// The name of the stream that carries a tablet of the source.
+    /// Returns the name of the stream that carries a source tablet.
     pub(super) fn stream_of(&self, tablet: String) -> String {
         self.renamed.get(&tablet).cloned().unwrap_or(tablet)
     }
 
-    /// Whether nothing is taken of the transaction: the copy has it, or it was given up.
+    /// Whether the transaction is discarded, because the copy contains it or an operator skipped it.
     pub(super) fn discards(&self, transaction: &SourceTransactionId, commit: &pb::Commit) -> bool {
-        let Terms { copied_at, safe_time, given_up, .. } = &self.terms;
-        // Behind such a SafeTime record it comes from a clock that went back, and the copy does not have it.
+        let StreamTerms { copied_at, safe_time, skipped: given_up, .. } = &self.terms;
+        // Once safe time has reached the copy's time, such a commit comes from a clock that went backward, and is not in the copy.
         let is_copied = safe_time < copied_at && (1..=copied_at.to_u64()).contains(&commit.commit_hybrid_time);
         is_copied || given_up.contains(transaction)
     }
 
-    fn commit(&self, transaction: &SourceTransactionId, commit: pb::Commit) -> Result<Record, RecordFault> {
+    fn commit(&self, transaction: &SourceTransactionId, commit: pb::Commit) -> Result<Record, RecordError> {
         if self.discards(transaction, &commit) {
             return Ok(Record::Aborted { transaction: transaction.clone(), branch: None });
         }
@@ -192,24 +192,24 @@ impl CdcDecoder {
             return Err(Malformed::new("commit.commit_hybrid_time", "is no time that something commits at").into());
         }
         self.check_time(time)?;
-        let mut named = commit.involved;
-        named.sort_unstable_by(|one, other| one.tablet.cmp(&other.tablet));
-        if let Some(twice) = named.windows(2).find(|pair| pair[0].tablet == pair[1].tablet) {
-            return Err(Malformed::new("commit.involved", format!("names tablet {:?} twice", twice[0].tablet)).into());
+        let mut tablets = commit.involved;
+        tablets.sort_unstable_by(|one, other| one.tablet.cmp(&other.tablet));
+        if let Some(duplicate) = tablets.windows(2).find(|pair| pair[0].tablet == pair[1].tablet) {
+            return Err(Malformed::new("commit.involved", format!("names tablet {:?} twice", duplicate[0].tablet)).into());
         }
-        let ours =
+        let to_involved =
             |one: pb::InvolvedTablet| InvolvedTablet { tablet: self.stream_of(one.tablet), records: one.records };
-        let involved = Involved::Listed(named.into_iter().map(ours).collect());
+        let involved = Involved::Listed(tablets.into_iter().map(to_involved).collect());
         Ok(Record::Commit { transaction: transaction.clone(), branch: None, time, involved })
     }
 
-    fn write(&self, at: OpId, write: pb::Write, bytes: usize) -> Result<Write, RecordFault> {
+    fn write(&self, at: OpId, write: pb::Write, bytes: usize) -> Result<Write, RecordError> {
         if bytes > CDC_RECORD_BYTES_MAX {
-            let fault = format!("the record has {bytes} bytes, at most {CDC_RECORD_BYTES_MAX} are taken");
-            return Err(RecordFault::Breaks("limits", fault));
+            let error = format!("the record has {bytes} bytes, at most {CDC_RECORD_BYTES_MAX} are taken");
+            return Err(RecordError::Violation("limits", error));
         }
         let table = self.tables.get(&write.table)?;
-        let op = match write.operation.ok_or(RecordFault::Unknown("a write"))? {
+        let op = match write.operation.ok_or(RecordError::Unknown("a write"))? {
             pb::write::Operation::Put(row) => {
                 let (row, fill_from) = table.row(&write.key, row)?;
                 WriteOp::Put { row, fill_from, is_insert: false }
@@ -219,9 +219,9 @@ impl CdcDecoder {
                 return Err(Malformed::new("write.key", "must be empty for a truncate").into());
             }
             pb::write::Operation::Truncate(_) if self.terms.is_child => {
-                let fault =
+                let error =
                     "a child's truncate would leave its parent's rows: it must come as deletes, or as a Recopy record";
-                return Err(RecordFault::Breaks("rows", fault.to_owned()));
+                return Err(RecordError::Violation("rows", error.to_owned()));
             }
             pb::write::Operation::Truncate(pb::Truncate {}) => WriteOp::Truncate,
         };

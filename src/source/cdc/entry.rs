@@ -1,10 +1,10 @@
-//! What the configuration says of a CDC service's tablets.
+//! The configuration of a CDC service's tablets.
 
 use crate::access::ClientKeys;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Streams by their tablets' names at the service, which Commit and Split records use.
+/// Maps the service's tablet names, which Commit and Split records use, to stream names.
 pub type ServiceNames = BTreeMap<String, String>;
 
 /// One `[[source.tablets]]` of a `cdc` source.
@@ -12,10 +12,10 @@ pub type ServiceNames = BTreeMap<String, String>;
 pub struct CdcTablet {
     /// The stream's name.
     pub name: String,
-    /// Where the tablet may be: `http://host:port`, or `https://host:port` with keys.
+    /// The tablet's possible addresses: `http://host:port`, or `https://host:port` with keys.
     pub urls: Vec<String>,
     pub keys: Option<Arc<ClientKeys>>,
-    /// The tablet's name there.
+    /// The tablet's name at the service.
     pub tablet: String,
 }
 
@@ -26,9 +26,9 @@ impl CdcTablet {
         Self { name: name.to_owned(), urls: vec![url.to_owned()], keys: None, tablet: name.to_owned() }
     }
 
-    /// What the names in this tablet's records mean. Two stores may use one name: then it is that of its own servers.
+    /// Resolves the tablet names in this tablet's records. If two stores use the same name, the entry that shares a server with this one wins.
     pub(super) fn stream_names(&self, all: &[Self]) -> ServiceNames {
-        let neighbours = all.iter().filter(|other| other.urls.iter().any(|url| self.urls.contains(url)));
-        all.iter().chain(neighbours).map(|entry| (entry.tablet.clone(), entry.name.clone())).collect()
+        let neighbors = all.iter().filter(|other| other.urls.iter().any(|url| self.urls.contains(url)));
+        all.iter().chain(neighbors).map(|entry| (entry.tablet.clone(), entry.name.clone())).collect()
     }
 }

@@ -1,4 +1,4 @@
-//! Who reads, and which history of the tablet's log: both stand in the transaction log, as the stream's identity.
+//! A CDC stream's identity in the transaction log: the reader's name, and the history of the tablet's log.
 
 use crate::limits::CDC_NAME_BYTES_MAX;
 use crate::record::OpId;
@@ -7,31 +7,31 @@ use std::fmt;
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Identity {
     pub(super) reader: String,
-    /// Empty before the service has named one.
+    /// Empty until the service has reported one.
     pub(super) history: String,
 }
 
 impl Identity {
-    pub(super) fn read(text: &str) -> Self {
+    pub(super) fn parse(text: &str) -> Self {
         let (reader, history) = text.split_once(' ').unwrap_or((text, ""));
         Self { reader: reader.to_owned(), history: history.to_owned() }
     }
 
-    /// Goes on in the history that an answer names, which has this one's records up to `shared`. Answers whether that is news.
+    /// Switches to the history that a response names, which shares this one's records up to `shared`. Returns whether the history changed.
     ///
     /// # Errors
-    /// Records up to `taken` are at the replica, and that history may lack some.
-    pub(super) fn follow(&mut self, history: &str, shared: Option<OpId>, taken: OpId) -> Result<bool, String> {
+    /// The replica has the records up to `stored`, and that history may lack some of them.
+    pub(super) fn follow(&mut self, history: &str, shared: Option<OpId>, stored: OpId) -> Result<bool, String> {
         if history == self.history {
             return Ok(false);
         }
         if history.len() > CDC_NAME_BYTES_MAX {
             return Err(format!("names a history of {} bytes, and {CDC_NAME_BYTES_MAX} are taken", history.len()));
         }
-        if !self.history.is_empty() && shared.is_none_or(|shared| shared < taken) {
+        if !self.history.is_empty() && shared.is_none_or(|shared| shared < stored) {
             let shares = shared.map_or_else(String::new, |shared| format!(" after {shared}"));
             return Err(format!(
-                "has another history{shares}: {history:?}, and the replica has read {:?} up to {taken}",
+                "has another history{shares}: {history:?}, and the replica has read {:?} up to {stored}",
                 self.history
             ));
         }
@@ -52,12 +52,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_history_is_followed_only_if_it_has_all_that_was_taken() {
+    fn another_history_is_followed_only_if_it_has_all_stored_records() {
         let at = |index| OpId::new(1, index);
-        let mut identity = Identity::read("untorn-1");
+        let mut identity = Identity::parse("untorn-1");
         assert_eq!(identity.follow("", None, at(5)), Ok(false), "a service that names none");
         assert_eq!(identity.follow("first one", None, at(5)), Ok(true), "it learns to");
-        assert_eq!(Identity::read(&identity.to_string()), identity);
+        assert_eq!(Identity::parse(&identity.to_string()), identity);
         for (history, shared) in [("second", None), ("second", Some(at(4))), ("", None)] {
             assert!(identity.follow(history, shared, at(5)).is_err(), "{history:?} up to {shared:?}");
         }

@@ -1,7 +1,7 @@
-//! A service's tables, and its rows under the catalog's numbers.
+//! A service's tables, and the translation of its rows to the catalog's IDs and versions.
 
-use super::fault::RecordFault;
-use crate::coordinator::Spoken;
+use super::error::RecordError;
+use crate::coordinator::RelationInfo;
 use crate::proto::cdc as pb;
 use crate::proto::wire::Malformed;
 use crate::record::{Column, Key, Row, TableId, TableSchema};
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use std::sync::Arc;
 
-/// The tables whose Schema records came.
+/// The tables whose Schema records have arrived.
 pub(super) struct AnnouncedTables {
     catalog: Arc<dyn Catalog>,
     known: FxHashMap<String, KnownTable>,
@@ -19,20 +19,20 @@ pub(super) struct AnnouncedTables {
 pub(super) struct KnownTable {
     pub(super) id: TableId,
     name: String,
-    /// By the source's version.
-    versions: FxHashMap<u32, KnownShape>,
+    /// Keyed by the source's schema version.
+    versions: FxHashMap<u32, KnownVersion>,
 }
 
 /// A version of a table's columns.
-struct KnownShape {
+struct KnownVersion {
     version: u32,
     columns: Vec<pb::Column>,
-    /// Which of them are part of the key.
+    /// The indexes of the key columns.
     keys: Vec<usize>,
 }
 
-fn breaks(fault: String) -> RecordFault {
-    RecordFault::Breaks("rows", fault)
+fn violation(message: String) -> RecordError {
+    RecordError::Violation("rows", message)
 }
 
 impl AnnouncedTables {
@@ -40,82 +40,82 @@ impl AnnouncedTables {
         Self { catalog, known: FxHashMap::default() }
     }
 
-    /// Takes a table's shape; the catalog numbers it.
-    pub(super) async fn learn(&mut self, schema: pb::Schema) -> Result<TableSchema, RecordFault> {
+    /// Registers a table's schema. The catalog assigns its ID and version.
+    pub(super) async fn register(&mut self, schema: pb::Schema) -> Result<TableSchema, RecordError> {
         let pb::Schema { table: name, version, columns } = schema;
         if name.is_empty() {
             return Err(Malformed::new("schema.table", "is empty").into());
         }
         let known = self.known.get(&name).and_then(|table| table.versions.get(&version));
-        if known.is_some_and(|shape| shape.columns != columns) {
-            return Err(breaks(format!("version {version} of table {name:?} has other columns than before")));
+        if known.is_some_and(|layout| layout.columns != columns) {
+            return Err(violation(format!("version {version} of table {name:?} has other columns than before")));
         }
-        let ours = columns.iter().cloned().map(Column::from).collect();
-        let spoken = Spoken { relation: version, content: Vec::new() };
-        let numbered = self.catalog.table(&name, ours, Some(spoken)).await.map_err(RecordFault::Catalog)?;
-        let keys = columns.iter().enumerate().filter(|(_, column)| column.key).map(|(place, _)| place).collect();
+        let catalog_columns = columns.iter().cloned().map(Column::from).collect();
+        let relation_info = RelationInfo { relation: version, content: Vec::new() };
+        let registered = self.catalog.table(&name, catalog_columns, Some(relation_info)).await.map_err(RecordError::Catalog)?;
+        let keys = columns.iter().enumerate().filter(|(_, column)| column.key).map(|(index, _)| index).collect();
         let table = self.known.entry(name.clone());
-        let table = table.or_insert_with(|| KnownTable { id: numbered.table, name, versions: FxHashMap::default() });
-        table.versions.insert(version, KnownShape { version: numbered.version, columns, keys });
-        Ok(numbered)
+        let table = table.or_insert_with(|| KnownTable { id: registered.table, name, versions: FxHashMap::default() });
+        table.versions.insert(version, KnownVersion { version: registered.version, columns, keys });
+        Ok(registered)
     }
 
-    pub(super) fn get(&self, name: &str) -> Result<&KnownTable, RecordFault> {
-        let unknown = || breaks(format!("no Schema record of table {name:?} came before this Write record"));
+    pub(super) fn get(&self, name: &str) -> Result<&KnownTable, RecordError> {
+        let unknown = || violation(format!("no Schema record of table {name:?} came before this Write record"));
         self.known.get(name).ok_or_else(unknown)
     }
 }
 
 impl KnownTable {
-    /// A row under the catalog's version of its columns, and the other key that its unchanged columns come from.
-    pub(super) fn row(&self, key: &[Bytes], mut row: pb::Row) -> Result<(Row, Option<Key>), RecordFault> {
+    /// Converts a row to the catalog's schema version. Also returns the old key from which its unchanged columns are filled.
+    pub(super) fn row(&self, key: &[Bytes], mut row: pb::Row) -> Result<(Row, Option<Key>), RecordError> {
         let (name, version) = (&self.name, row.schema_version);
-        let Some(shape) = self.versions.get(&version) else {
-            return Err(breaks(format!("no Schema record of version {version} of table {name:?} came before")));
+        let Some(layout) = self.versions.get(&version) else {
+            return Err(violation(format!("no Schema record of version {version} of table {name:?} came before")));
         };
-        if row.values.len() != shape.columns.len() {
-            let (values, columns) = (row.values.len(), shape.columns.len());
-            return Err(breaks(format!("`row.values` has {values} values, table {name:?} has {columns} columns")));
+        if row.values.len() != layout.columns.len() {
+            let (values, columns) = (row.values.len(), layout.columns.len());
+            return Err(violation(format!("`row.values` has {values} values, table {name:?} has {columns} columns")));
         }
         let old_key = std::mem::take(&mut row.old_key);
-        if !shape.fits(key) {
+        if !layout.accepts_key(key) {
             return Err(self.wrong_key(key));
         }
-        if !old_key.is_empty() && !shape.fits(&old_key) {
+        if !old_key.is_empty() && !layout.accepts_key(&old_key) {
             return Err(self.wrong_key(&old_key));
         }
-        if !shape.is_key_of(key, &row) {
-            let own = Key::from_columns(shape.keys.iter().map(|place| &row.values[*place][..]));
-            return Err(breaks(format!("the key {:?} of table {name:?} is not its row's own, {own:?}", key_of(key))));
+        if !layout.is_key_of(key, &row) {
+            let row_key = Key::from_columns(layout.keys.iter().map(|index| &row.values[*index][..]));
+            return Err(violation(format!("the key {:?} of table {name:?} is not its row's own, {row_key:?}", key_of(key))));
         }
         let fill_from = (!old_key.is_empty() && old_key != key).then(|| key_of(&old_key));
-        Ok((Row { schema_version: shape.version, ..row.try_into()? }, fill_from))
+        Ok((Row { schema_version: layout.version, ..row.try_into()? }, fill_from))
     }
 
-    /// A delete does not say which version of the columns it follows.
-    pub(super) fn check_deleted(&self, key: &[Bytes]) -> Result<(), RecordFault> {
-        if self.versions.values().any(|shape| shape.fits(key)) { Ok(()) } else { Err(self.wrong_key(key)) }
+    /// Checks a deleted key against every version, because a delete carries no schema version.
+    pub(super) fn check_deleted(&self, key: &[Bytes]) -> Result<(), RecordError> {
+        if self.versions.values().any(|layout| layout.accepts_key(key)) { Ok(()) } else { Err(self.wrong_key(key)) }
     }
 
-    fn wrong_key(&self, key: &[Bytes]) -> RecordFault {
-        breaks(format!("a key of {} columns is not that of table {:?}", key.len(), self.name))
+    fn wrong_key(&self, key: &[Bytes]) -> RecordError {
+        violation(format!("a key of {} columns is not that of table {:?}", key.len(), self.name))
     }
 }
 
-impl KnownShape {
-    fn fits(&self, key: &[Bytes]) -> bool {
+impl KnownVersion {
+    fn accepts_key(&self, key: &[Bytes]) -> bool {
         !key.is_empty() && (self.keys.is_empty() || self.keys.len() == key.len())
     }
 
-    /// A Schema record does not say the order of its key, so any will do.
+    /// Whether `key` is this row's key. A Schema record does not specify the order of the key columns, so any order is accepted.
     fn is_key_of(&self, key: &[Bytes], row: &pb::Row) -> bool {
-        if self.keys.iter().zip(key).all(|(place, text)| row.values[*place] == *text) {
+        if self.keys.iter().zip(key).all(|(index, text)| row.values[*index] == *text) {
             return true;
         }
         let mut texts: Vec<&Bytes> = key.iter().collect();
-        let mut sent = self.keys.iter().filter(|place| !row.unchanged_columns.contains(&(**place as u32)));
-        sent.all(|place| {
-            let found = texts.iter().position(|text| **text == row.values[*place]);
+        let mut sent = self.keys.iter().filter(|index| !row.unchanged_columns.contains(&(**index as u32)));
+        sent.all(|index| {
+            let found = texts.iter().position(|text| **text == row.values[*index]);
             found.map(|found| texts.swap_remove(found)).is_some()
         })
     }

@@ -1,9 +1,9 @@
-//! A service that misbehaves in each way must stop its stream by name; one that does not must be taken as it is.
+//! Every kind of misbehavior by a service must stop its stream with an explicit error. A correct service's records must arrive unchanged.
 
 use super::decode::CdcDecoder;
-use super::fault::ServiceFaults;
+use super::error::ServiceErrors;
 use super::{CdcSource, CdcTablet, ServiceNames};
-use crate::coordinator::{Notice, Spoken, Terms};
+use crate::coordinator::{Notice, RelationInfo, StreamTerms};
 use crate::limits::{CDC_RECORD_BYTES_MAX, SOURCE_TRANSACTION_ID_BYTES_MAX};
 use crate::proto::cdc as pb;
 use crate::proto::cdc::cdc_record::Record as PbRecord;
@@ -34,11 +34,11 @@ const AFTER: OpId = OpId::new(1, 5);
 
 /// A catalog that numbers tables from 7 and their versions from 1.
 #[derive(Default)]
-struct Numbering(Mutex<Vec<TableSchema>>);
+struct TestCatalog(Mutex<Vec<TableSchema>>);
 
 #[async_trait]
-impl Catalog for Numbering {
-    async fn table(&self, name: &str, columns: Vec<Column>, _: Option<Spoken>) -> Result<TableSchema, SourceError> {
+impl Catalog for TestCatalog {
+    async fn table(&self, name: &str, columns: Vec<Column>, _: Option<RelationInfo>) -> Result<TableSchema, SourceError> {
         let mut tables = self.0.lock();
         let of_name = || tables.iter().filter(|known| known.name == name);
         if let Some(known) = of_name().find(|known| known.columns == columns) {
@@ -54,16 +54,16 @@ impl Catalog for Numbering {
 
 type Page = pb::GetCdcRecordsResponse;
 
-/// A service that gives these answers one after another, and then none.
+/// A service that returns these responses in order, and then never responds.
 #[derive(Default)]
-struct Scripted {
+struct ScriptedService {
     pages: Mutex<VecDeque<Result<Page, Status>>>,
     requests: Mutex<Vec<pb::GetCdcRecordsRequest>>,
     check: Mutex<VecDeque<pb::CheckTransactionsResponse>>,
 }
 
 #[tonic::async_trait]
-impl CdcService for Arc<Scripted> {
+impl CdcService for Arc<ScriptedService> {
     async fn list_tablets(
         &self,
         _: Request<pb::ListTabletsRequest>,
@@ -95,8 +95,8 @@ impl CdcService for Arc<Scripted> {
         &self,
         _: Request<pb::CheckTransactionsRequest>,
     ) -> Result<Response<pb::CheckTransactionsResponse>, Status> {
-        let answer = self.check.lock().pop_front();
-        answer.map(Response::new).ok_or_else(|| Status::unavailable("no more answers"))
+        let response = self.check.lock().pop_front();
+        response.map(Response::new).ok_or_else(|| Status::unavailable("no more answers"))
     }
 }
 
@@ -111,9 +111,9 @@ fn source_at(url: &str) -> CdcSource {
     CdcSource::all([("t1", "shard-a"), ("t2", "shard-b")].map(entry).into()).unwrap().remove(0)
 }
 
-/// A source whose service gives these answers.
-async fn scripted(pages: Vec<Result<Page, Status>>) -> (CdcSource, Arc<Scripted>) {
-    let service = Arc::new(Scripted { pages: Mutex::new(pages.into()), ..Scripted::default() });
+/// Returns a source whose service returns these responses.
+async fn scripted(pages: Vec<Result<Page, Status>>) -> (CdcSource, Arc<ScriptedService>) {
+    let service = Arc::new(ScriptedService { pages: Mutex::new(pages.into()), ..ScriptedService::default() });
     let (listener, url) = listen().await;
     let server = tonic::transport::Server::builder()
         .add_service(CdcServiceServer::new(service.clone()).max_encoding_message_size(usize::MAX))
@@ -129,8 +129,8 @@ async fn open(source: &CdcSource) -> Box<dyn Stream> {
         streams: vec!["shard-a".into(), "shard-b".into()],
         ..Resume::default()
     };
-    let (stream, keeper) = source.open(resume, Arc::new(Numbering::default())).await.unwrap();
-    tokio::spawn(keeper);
+    let (stream, task) = source.open(resume, Arc::new(TestCatalog::default())).await.unwrap();
+    tokio::spawn(task);
     stream
 }
 
@@ -141,8 +141,8 @@ async fn next_batch(stream: &mut Box<dyn Stream>) -> SourceBatch {
     }
 }
 
-/// How a stream with these answers ends.
-async fn ends(source: &CdcSource) -> SourceError {
+/// Reads the stream until it fails, and returns the error.
+async fn read_until_error(source: &CdcSource) -> SourceError {
     let mut stream = open(source).await;
     loop {
         if let Err(error) = stream.next().await {
@@ -152,7 +152,7 @@ async fn ends(source: &CdcSource) -> SourceError {
     }
 }
 
-/// The text of a stop; every stop names its stream and service.
+/// Returns the message of a `Stop` error, which must name its stream and service.
 fn stop_text(error: SourceError) -> String {
     match error {
         SourceError::Stop(text)
@@ -270,7 +270,7 @@ async fn records_arrive_as_they_were_sent() {
 }
 
 #[tokio::test]
-async fn what_is_acknowledged_goes_with_a_later_poll() {
+async fn an_acknowledgment_is_sent_with_a_later_poll() {
     let (source, service) = scripted((6..40).map(|index| Ok(page(vec![created(index)]))).collect()).await;
     let mut stream = open(&source).await;
     assert_eq!(stream.acknowledged(), OpId::ZERO);
@@ -281,8 +281,8 @@ async fn what_is_acknowledged_goes_with_a_later_poll() {
         next_batch(&mut stream).await;
     }
     assert_eq!(stream.acknowledged(), OpId::new(1, 6));
-    let told = service.requests.lock().iter().filter_map(|request| request.acknowledged).next_back();
-    assert_eq!(told, Some(OpId::new(1, 6).into()));
+    let sent = service.requests.lock().iter().filter_map(|request| request.acknowledged).next_back();
+    assert_eq!(sent, Some(OpId::new(1, 6).into()));
 }
 
 #[tokio::test]
@@ -298,22 +298,22 @@ async fn one_batch_is_prefetched_and_no_more() {
     assert_eq!(polls(), 2);
 }
 
-/// Whoever pulls the stream next has another folder and the same log.
+/// The next process to pull the stream has another data directory but the same transaction log.
 #[tokio::test]
-async fn the_readers_name_is_the_slots_and_every_slot_has_its_own() {
+async fn every_slot_has_a_unique_reader_name() {
     let (source, service) = scripted(Vec::new()).await;
-    let made = |source: CdcSource| async move {
+    let create = |source: CdcSource| async move {
         let slot = source.create_slot().await.unwrap();
         assert!(slot.snapshot.is_none());
         (slot.start, slot.identity)
     };
     let another = source_at("http://127.0.0.1:1");
-    let ((start, identity), (_, other)) = (made(source_at("http://127.0.0.1:1")).await, made(another).await);
+    let ((start, identity), (_, other)) = (create(source_at("http://127.0.0.1:1")).await, create(another).await);
     assert_eq!(start, OpId::ZERO);
     assert_ne!(identity, other);
     let resume = Resume { identity: identity.clone(), ..Resume::default() };
-    let (_stream, keeper) = source.open(resume, Arc::new(Numbering::default())).await.unwrap();
-    tokio::spawn(keeper);
+    let (_stream, task) = source.open(resume, Arc::new(TestCatalog::default())).await.unwrap();
+    tokio::spawn(task);
     while service.requests.lock().is_empty() {
         tokio::task::yield_now().await;
     }
@@ -328,14 +328,14 @@ async fn a_reader_that_resumes_learns_the_schemas_in_force() {
     let mut stream = open(&source).await;
     assert_eq!(next_batch(&mut stream).await.records, []);
     let records = next_batch(&mut stream).await.records;
-    let places: Vec<u64> = records.iter().map(|(at, _)| at.index).collect();
-    assert_eq!(places, [6, 6, 7], "the schema takes the place of the record that follows");
+    let indexes: Vec<u64> = records.iter().map(|(at, _)| at.index).collect();
+    assert_eq!(indexes, [6, 6, 7], "the schema takes the place of the record that follows");
     assert!(matches!(&records[0].1, Record::Schema(schema) if schema.table == TableId(7)));
     assert!(matches!(&records[1].1, Record::Write { write, .. } if write.table == TableId(7)));
 }
 
 #[tokio::test]
-async fn bad_input_stops_the_stream_by_name() {
+async fn bad_input_stops_the_stream_with_an_explicit_error() {
     let described = at(6, PbRecord::Schema(schema(3)));
     let after_schema = |record: pb::CdcRecord| page(vec![described.clone(), record]);
     let put = |row: pb::Row| after_schema(write(7, &[b"42"], Operation::Put(row)));
@@ -409,7 +409,7 @@ async fn bad_input_stops_the_stream_by_name() {
     ];
     for (expected, what, page) in cases {
         let (source, _) = scripted(vec![Ok(page)]).await;
-        let text = stop_text(ends(&source).await);
+        let text = stop_text(read_until_error(&source).await);
         assert!(text.contains(expected), "{what}: {text}");
         let remedy = if expected.contains("no kind") { "run a newer untorn" } else { "fix the service" };
         assert!(text.contains(&format!("nothing of that answer was taken; {remedy}")), "{what}: {text}");
@@ -428,12 +428,12 @@ async fn a_new_tablet_is_adopted_if_it_is_a_child_or_listed() {
         );
     }
     let (source, _) = scripted(vec![Ok(page(vec![commit(6, 9, &["t1", "t9"])]))]).await;
-    let text = stop_text(ends(&source).await);
+    let text = stop_text(read_until_error(&source).await);
     assert!(text.contains("names tablet \"t9\" at 1.6") && text.contains("no server lists"), "{text}");
 }
 
 #[tokio::test]
-async fn a_good_page_before_a_bad_one_is_handed_over_first() {
+async fn a_good_page_before_a_bad_one_is_delivered_first() {
     let (source, _) = scripted(vec![Ok(page(vec![created(6)])), Ok(page(vec![created(6)]))]).await;
     let mut stream = open(&source).await;
     assert_eq!(next_batch(&mut stream).await.upto, OpId::new(1, 6));
@@ -451,12 +451,12 @@ async fn statuses_stop_or_are_tried_again() {
     ];
     for (code, expected) in stops {
         let (source, _) = scripted(vec![Err(Status::new(code, "because"))]).await;
-        let text = stop_text(ends(&source).await);
+        let text = stop_text(read_until_error(&source).await);
         assert!(text.contains(expected) && text.contains("because"), "{text}");
     }
     for code in [Code::Unavailable, Code::Aborted, Code::ResourceExhausted, Code::Internal, Code::Unknown] {
         let (source, _) = scripted(vec![Err(Status::new(code, "because"))]).await;
-        let error = ends(&source).await;
+        let error = read_until_error(&source).await;
         assert!(matches!(&error, SourceError::Retry(text) if text.message.contains("stream shard-a")), "{error:?}");
     }
 }
@@ -465,61 +465,61 @@ async fn statuses_stop_or_are_tried_again() {
 async fn a_service_that_is_down_is_tried_again() {
     let (listener, url) = listen().await;
     drop(listener);
-    let error = ends(&source_at(&url)).await;
+    let error = read_until_error(&source_at(&url)).await;
     assert!(
         matches!(&error, SourceError::Retry(text) if text.message.contains(&url) && text.message.contains("refused")),
         "{error:?}"
     );
 }
 
-/// A server that answers every call with these bytes.
-async fn raw(answer: &'static [u8]) -> CdcSource {
+/// Starts a server that responds to every call with these bytes.
+async fn raw(response: &'static [u8]) -> CdcSource {
     let (listener, url) = listen().await;
-    let respond = move || async move { ([("content-type", "application/grpc")], answer) };
+    let respond = move || async move { ([("content-type", "application/grpc")], response) };
     let router = axum::Router::new().fallback(respond);
     tokio::spawn(async move { axum::serve(listener, router).await });
     source_at(&url)
 }
 
 #[tokio::test]
-async fn bytes_that_are_no_answer_stop_the_stream() {
-    let text = stop_text(ends(&raw(b"\0\0\0\0\x03\x0a\xff\xff").await).await);
+async fn an_undecodable_response_stops_the_stream() {
+    let text = stop_text(read_until_error(&raw(b"\0\0\0\0\x03\x0a\xff\xff").await).await);
     assert!(text.contains("failed to decode"), "{text}");
-    let text = stop_text(ends(&raw(b"\0\x0f\xff\xff\xff").await).await);
+    let text = stop_text(read_until_error(&raw(b"\0\x0f\xff\xff\xff").await).await);
     assert!(text.contains("message length too large"), "{text}");
 }
 
 #[tokio::test]
-async fn transactions_that_do_not_run_are_asked_for() {
+async fn not_running_queries_the_service_and_validates_its_response() {
     let (source, service) = scripted(Vec::new()).await;
-    let asked: Vec<_> = [b"x1", b"x2"].map(|id| SourceTransactionId::first(id)).into();
-    let answer = |id: &[u8], as_of| pb::CheckTransactionsResponse {
+    let requested: Vec<_> = [b"x1", b"x2"].map(|id| SourceTransactionId::first(id)).into();
+    let response = |id: &[u8], as_of| pb::CheckTransactionsResponse {
         not_running: transaction(id).into_iter().collect(),
         as_of,
         history: String::new(),
     };
     let as_of = Some(pb::OpId { term: 2, index: 9 });
-    service.check.lock().extend([answer(b"x2", as_of), answer(b"x3", as_of), answer(b"x1", None)]);
-    let answered = source.not_running(asked.clone()).await;
-    assert_eq!(answered, Ok((vec![SourceTransactionId::first(b"x2")], OpId::new(2, 9))));
-    assert!(stop_text(source.not_running(asked.clone()).await.unwrap_err()).contains("was not asked for"));
-    assert!(stop_text(source.not_running(asked.clone()).await.unwrap_err()).contains("`as_of` is missing"));
-    assert!(matches!(source.not_running(asked).await, Err(SourceError::Retry(_))));
+    service.check.lock().extend([response(b"x2", as_of), response(b"x3", as_of), response(b"x1", None)]);
+    let result = source.not_running(requested.clone()).await;
+    assert_eq!(result, Ok((vec![SourceTransactionId::first(b"x2")], OpId::new(2, 9))));
+    assert!(stop_text(source.not_running(requested.clone()).await.unwrap_err()).contains("was not asked for"));
+    assert!(stop_text(source.not_running(requested.clone()).await.unwrap_err()).contains("`as_of` is missing"));
+    assert!(matches!(source.not_running(requested).await, Err(SourceError::Retry(_))));
 }
 
 proptest! {
     #[test]
-    fn no_bytes_do_harm(noise in vec(any::<u8>(), 0..64), flip: Index, with: u8) {
+    fn arbitrary_bytes_are_decoded_or_rejected(noise in vec(any::<u8>(), 0..64), flip: Index, with: u8) {
         let put = write(8, &[b"42"], Operation::Put(row()));
-        let whole = page(vec![created(6), at(7, PbRecord::Schema(schema(3))), put, commit(9, 4096, &["t1", "t2"])]);
-        let mut damaged = whole.encode_to_vec();
-        let place = flip.index(damaged.len());
-        damaged[place] = with;
-        let faults = ServiceFaults { name: "shard-a".into(), url: "http://127.0.0.1:1".into(), tablet: "t1".into() };
+        let intact = page(vec![created(6), at(7, PbRecord::Schema(schema(3))), put, commit(9, 4096, &["t1", "t2"])]);
+        let mut damaged = intact.encode_to_vec();
+        let offset = flip.index(damaged.len());
+        damaged[offset] = with;
+        let errors = ServiceErrors { name: "shard-a".into(), url: "http://127.0.0.1:1".into(), tablet: "t1".into() };
         for bytes in [noise, damaged] {
             if let Ok(response) = Page::decode(bytes.as_slice()) {
-                let mut decoder = CdcDecoder::new(ServiceNames::new(), Terms::default(), Arc::new(Numbering::default()));
-                match decoder.decode(&faults, AFTER, response).now_or_never().unwrap() {
+                let mut decoder = CdcDecoder::new(ServiceNames::new(), StreamTerms::default(), Arc::new(TestCatalog::default()));
+                match decoder.decode(&errors, AFTER, response).now_or_never().unwrap() {
                     Ok(batch) => prop_assert!(batch.upto >= AFTER),
                     Err(error) => prop_assert!(matches!(error, SourceError::Stop(_))),
                 }

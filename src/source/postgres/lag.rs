@@ -1,9 +1,9 @@
-//! How long a stream has been behind what its server has flushed.
+//! Measures how long a stream has lagged behind its server's flush position.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// Samples are kept this far apart, which bounds their number.
+/// The minimum interval between samples, which bounds their number.
 const RESOLUTION: Duration = Duration::from_secs(1);
 const SAMPLES_MAX: usize = 4096;
 
@@ -13,7 +13,7 @@ pub struct FlushHistory(VecDeque<(u64, Instant)>);
 
 impl FlushHistory {
     pub fn record(&mut self, flushed: u64, now: Instant) {
-        // After a failover or an upgrade the server may count from a lower position.
+        // After a failover or an upgrade, the server may continue from a lower position.
         while self.0.pop_back_if(|(position, _)| *position > flushed).is_some() {}
         if self.0.back().is_none_or(|(position, at)| *position < flushed && now - *at >= RESOLUTION) {
             if self.0.len() == SAMPLES_MAX {
@@ -23,7 +23,7 @@ impl FlushHistory {
         }
     }
 
-    /// For a stream that has read everything up to `reached`.
+    /// Returns the lag of a stream that has read everything up to `reached`.
     pub fn lag(&mut self, reached: u64, now: Instant) -> Duration {
         while self.0.pop_front_if(|(position, _)| *position <= reached).is_some() {}
         self.0.front().map_or(Duration::ZERO, |(_, at)| now - *at)

@@ -1,12 +1,12 @@
-//! PostgreSQL servers as a source: one logical replication slot with two-phase decoding is one stream.
+//! PostgreSQL servers as a source. Each stream is one logical replication slot with two-phase decoding.
 //!
-//! | folder | what it does |
+//! | directory | what it does |
 //! |---|---|
-//! | `decoding` | pure: from the frames of a connection to batches of records |
-//! | `tables` | what is published, how its rows are told apart, and copies of them |
-//! | `server` | who answers, whether it is the server of before, and its slot |
-//! | `stream` | reads the slot, and tells the server what it may forget |
-//! | `check` | what `untorn check --connect` asks |
+//! | `decoding` | pure: turns a connection's frames into batches of records |
+//! | `tables` | published tables, their row identity, and copying them |
+//! | `server` | the server's identity, whether it has changed, and its slot |
+//! | `stream` | reads the slot and confirms positions to the server |
+//! | `check` | the checks of `untorn check --connect` |
 
 mod check;
 mod continuation;
@@ -22,7 +22,7 @@ mod stream;
 mod tables;
 mod wal;
 
-pub use check::{Checked, CitusMember, ServerClock};
+pub use check::{SourceCheck, CitusMember, ServerClock};
 pub use decoding::gid::GidPattern;
 pub use decoding::gid_watch::GidWatch;
 pub use retention::DropOutcome;

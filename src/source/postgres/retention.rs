@@ -1,4 +1,4 @@
-//! The end of a slot's life: what it holds back, and how it is dropped.
+//! Reports the WAL that a slot retains, and drops slots.
 
 use super::source::PostgresSource;
 use crate::flow::Retention;
@@ -11,21 +11,19 @@ use crate::source::postgres::server::slot;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Attempts to drop a slot whose reader was told to go: it may take a moment, or be back at once.
-const ATTEMPTS: u32 = 50;
-/// Between two of them.
-const ATTEMPT_EVERY: Duration = Duration::from_millis(100);
+/// Attempts to drop a slot whose reader was terminated. The reader may take a while to exit, or reconnect immediately.
+const DROP_ATTEMPTS: u32 = 50;
+const DROP_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What became of a slot that was to be dropped.
+/// The result of dropping a slot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DropOutcome {
-    Gone,
-    /// It was not there.
-    NotThere,
+    Dropped,
+    NotFound,
 }
 
-/// How soon a slot whose reader was told to end is tried again: sooner than any reader comes back.
-const READER_ENDS: Duration = Duration::from_millis(2);
+/// How soon the drop is retried after terminating the reader: sooner than any reader reconnects.
+const READER_EXIT_WAIT: Duration = Duration::from_millis(2);
 
 impl PostgresSource {
     #[must_use]
@@ -33,19 +31,19 @@ impl PostgresSource {
         &self.options.slot
     }
 
-    /// Drops the slot. One that is being read is dropped only with `force`, which ends its reader.
+    /// Drops the slot. An active slot is dropped only with `force`, which terminates its reader.
     ///
     /// # Errors
-    /// Why it still stands.
+    /// The slot could not be dropped.
     pub async fn drop_slot(&self, force: bool) -> Result<DropOutcome, SourceError> {
         let (label, name) = (self.target.label(), &self.options.slot);
         let stop = |text: String| Err(SourceError::Stop(label.problem(Kind::SourceError, text)));
-        let at = |failure: Failure| failure.at(&label);
+        let to_error = |failure: Failure| failure.to_source_error(&label);
         let mut sql = self.target.session().await?;
-        for _ in 0..ATTEMPTS {
-            let found = inspect::inspect(&mut sql, &self.options.publication, name).await.map_err(at)?.slot;
+        for _ in 0..DROP_ATTEMPTS {
+            let found = inspect::inspect(&mut sql, &self.options.publication, name).await.map_err(to_error)?.slot;
             let Some(Slot { plugin, database, active_pid, two_phase, .. }) = found else {
-                return Ok(DropOutcome::NotThere);
+                return Ok(DropOutcome::NotFound);
             };
             if plugin == "pgoutput" && !two_phase && !force {
                 return stop(format!(
@@ -65,36 +63,35 @@ impl PostgresSource {
                     return stop(format!("process {pid} reads slot {name:?}: stop untorn first, or use --force"));
                 }
                 Some(pid) => {
-                    sql.query("SELECT pg_catalog.pg_terminate_backend($1)", &[&pid]).await.map_err(at)?;
-                    // It ends within milliseconds, and whoever read it comes back soon after.
-                    for _ in 0..ATTEMPTS {
-                        tokio::time::sleep(READER_ENDS).await;
+                    sql.query("SELECT pg_catalog.pg_terminate_backend($1)", &[&pid]).await.map_err(to_error)?;
+                    // The process exits within milliseconds, and the reader reconnects soon after.
+                    for _ in 0..DROP_ATTEMPTS {
+                        tokio::time::sleep(READER_EXIT_WAIT).await;
                         match drop_now(&mut sql, name).await {
                             Err(failure) if failure.code == "55006" => {}
-                            dropped => return dropped.map(|()| DropOutcome::Gone).map_err(at),
+                            dropped => return dropped.map(|()| DropOutcome::Dropped).map_err(to_error),
                         }
                     }
                 }
                 None => match drop_now(&mut sql, name).await {
-                    // Its reader came back.
+                    // The reader has reconnected.
                     Err(failure) if force && failure.code == "55006" => {}
-                    dropped => return dropped.map(|()| DropOutcome::Gone).map_err(at),
+                    dropped => return dropped.map(|()| DropOutcome::Dropped).map_err(to_error),
                 },
             }
-            tokio::time::sleep(ATTEMPT_EVERY).await;
+            tokio::time::sleep(DROP_RETRY_INTERVAL).await;
         }
         stop(format!("slot {name:?} is in use again, because its reader reconnects; stop the reader first"))
     }
 
-    /// Drops a slot that this process created and whose copy came to nothing: nobody would ever read it, and it would
-    /// hold back WAL. One that cannot be dropped now is dropped by the next start, or by `untorn source drop`.
+    /// Drops a slot that this process created and whose copy failed: it would never be read, and would retain WAL. If it cannot be dropped now, the next start or `untorn source drop` drops it.
     pub(super) async fn drop_unfinished(&self) {
-        if !self.unfinished.swap(false, Ordering::AcqRel) {
+        if !self.has_unfinished_slot.swap(false, Ordering::AcqRel) {
             return;
         }
-        let dropped = match slot::making(&self.target, &self.options.slot).await {
-            Ok(Some(_making)) => self.drop_slot(true).await.map(drop),
-            // Whoever makes it now drops what stands there.
+        let dropped = match slot::try_lock_creation(&self.target, &self.options.slot).await {
+            Ok(Some(_creation_lock)) => self.drop_slot(true).await.map(drop),
+            // The process that is creating the slot now drops the existing one.
             Ok(None) => Ok(()),
             Err(error) => Err(error),
         };
@@ -103,27 +100,27 @@ impl PostgresSource {
         }
     }
 
-    /// What the slot holds back; `None` before it stands, and once it is lost, which stops the stream.
-    pub(super) async fn held_back(&self) -> Result<Option<Retention>, SourceError> {
-        let question =
+    /// Returns what the slot retains. Returns `None` before the slot exists and once it is lost, which stops the stream.
+    pub(super) async fn slot_retention(&self) -> Result<Option<Retention>, SourceError> {
+        let query =
             "SELECT greatest(pg_catalog.pg_wal_lsn_diff(pg_catalog.pg_current_wal_lsn(), s.restart_lsn), 0)::int8,
                     s.safe_wal_size, s.wal_status,
                     COALESCE((SELECT EXTRACT(EPOCH FROM now() - min(p.prepared)) FROM pg_catalog.pg_prepared_xacts p
                               WHERE p.database = pg_catalog.current_database()), 0)::float8
              FROM pg_catalog.pg_replication_slots s WHERE s.slot_name = $1 AND s.wal_status <> 'lost'";
         let name = self.options.slot.clone();
-        let rows = self.ask(async |sql| sql.query(question, &[&name]).await).await?;
-        let one = |row: &tokio_postgres::Row| {
+        let rows = self.query(async |sql| sql.query(query, &[&name]).await).await?;
+        let to_retention = |row: &tokio_postgres::Row| {
             let (retained, safe, status): (Option<i64>, Option<i64>, &str) = (row.get(0), row.get(1), row.get(2));
-            // Beyond its limit it lives until the next checkpoint.
-            let doomed = status == "unreserved";
+            // A slot that exceeds its limit survives only until the server's next checkpoint.
+            let is_unreserved = status == "unreserved";
             Retention {
                 retained: retained.and_then(|bytes| u64::try_from(bytes).ok()).unwrap_or_default(),
-                safe: if doomed { Some(0) } else { safe.map(|bytes| u64::try_from(bytes).unwrap_or_default()) },
+                safe: if is_unreserved { Some(0) } else { safe.map(|bytes| u64::try_from(bytes).unwrap_or_default()) },
                 prepared_oldest_seconds: row.get(3),
             }
         };
-        Ok(rows.first().map(one))
+        Ok(rows.first().map(to_retention))
     }
 }
 

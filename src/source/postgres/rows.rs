@@ -1,9 +1,9 @@
-//! A published table's rows as they are now, for whoever compares them with the replica's.
+//! Reads a published table's current rows, for comparison with the replica.
 
 use super::source::PostgresSource;
-use crate::coordinator::Spoken;
+use crate::coordinator::RelationInfo;
 use crate::postgres::Failure;
-use crate::postgres::{Sql, one_of, quote, settings};
+use crate::postgres::{Sql, key_condition, quote, settings};
 use crate::problem::Kind;
 use crate::record::{Column, Key, TableId, TableSchema};
 use crate::source::postgres::tables::copy::TableReader;
@@ -12,65 +12,64 @@ use crate::source::{Catalog, CopyReader, SourceError};
 use async_trait::async_trait;
 use std::sync::Arc;
 
-/// Gives shapes without the log: rows that are only looked at change nothing there.
+/// Builds schemas without the transaction log, which a read-only comparison must not change.
 struct UnloggedCatalog;
 
 #[async_trait]
 impl Catalog for UnloggedCatalog {
-    async fn table(&self, name: &str, columns: Vec<Column>, _: Option<Spoken>) -> Result<TableSchema, SourceError> {
+    async fn table(&self, name: &str, columns: Vec<Column>, _: Option<RelationInfo>) -> Result<TableSchema, SourceError> {
         Ok(TableSchema { table: TableId::default(), name: name.to_owned(), version: 0, columns })
     }
 }
 
-/// A key's columns as they are compared with a replica's texts. A label or a name that is not there any more is no value of its type,
-/// and would be an error: there the texts are compared.
+/// Returns the expressions for comparing key columns with the replica's text values. An enum label or object name that no longer exists is invalid input for its type and would raise an error, so such columns are compared as text.
 async fn comparable(sql: &mut Sql, table: u32, columns: &[&str]) -> Result<Vec<String>, Failure> {
-    let question = "SELECT a.attname::text FROM pg_catalog.pg_attribute a
+    let query = "SELECT a.attname::text FROM pg_catalog.pg_attribute a
          JOIN pg_catalog.pg_type t ON t.oid = a.atttypid
          JOIN pg_catalog.pg_type b ON b.oid = CASE t.typtype WHEN 'd' THEN t.typbasetype ELSE t.oid END
          WHERE a.attrelid = $1 AND a.attnum > 0
            AND (b.oid >= 16384 AND (b.typtype <> 'b' OR b.typcategory = 'A') OR b.typname ~ '^_?reg' AND b.oid < 16384)";
-    let rows = sql.query(question, &[&table]).await?;
-    let in_words: Vec<&str> = rows.iter().map(|row| row.get(0)).collect();
-    let column = |name: &&str| quote(name) + if in_words.contains(name) { "::pg_catalog.text" } else { "" };
+    let rows = sql.query(query, &[&table]).await?;
+    let text_columns: Vec<&str> = rows.iter().map(|row| row.get(0)).collect();
+    let column = |name: &&str| quote(name) + if text_columns.contains(name) { "::pg_catalog.text" } else { "" };
     Ok(columns.iter().map(column).collect())
 }
 
 impl PostgresSource {
-    /// The names, at the replica, of the tables that are replicated.
+    /// Returns the replica's names for the replicated tables.
     pub(super) async fn published_names(&self) -> Result<Vec<String>, SourceError> {
         let publication = self.options.publication.clone();
-        let tables = self.ask(async |sql| relation::published(sql, &publication).await).await?;
+        let tables = self.query(async |sql| relation::published(sql, &publication).await).await?;
         Ok(tables.iter().filter_map(|table| self.name_of(table)).collect())
     }
 
-    /// The replicated tables as the replica is to have them.
-    pub(super) async fn shapes(&self, sql: &mut Sql) -> Result<Vec<TableSchema>, SourceError> {
+    /// Returns the schemas that the replicated tables should have on the replica.
+    pub(super) async fn schemas(&self, sql: &mut Sql) -> Result<Vec<TableSchema>, SourceError> {
         let label = self.target.label();
-        let catalog = self.renaming(Arc::new(UnloggedCatalog));
-        let tables = relation::published(sql, &self.options.publication).await.map_err(|failure| failure.at(&label))?;
-        let mut shapes = Vec::new();
+        let catalog = self.renaming_catalog(Arc::new(UnloggedCatalog));
+        let tables = relation::published(sql, &self.options.publication).await.map_err(|failure| failure.to_source_error(&label))?;
+        let mut schemas = Vec::new();
         for table in tables {
             if self.name_of(&table).is_some() {
-                shapes.push(table.relation.shape(sql, &label, catalog.as_ref(), None).await?.schema);
+                schemas.push(table.relation.layout(sql, &label, catalog.as_ref(), None).await?.schema);
             }
         }
-        Ok(shapes)
+        Ok(schemas)
     }
 
     fn name_of(&self, table: &PublishedRelation) -> Option<String> {
         self.options.tables.name_of(&table.relation.namespace, &table.relation.name)
     }
 
-    /// A table's rows in one statement, which sees one moment; with keys, only the rows of these.
+    /// Reads a table's rows in one statement, and thus from one snapshot. With `keys`, reads only those rows.
     pub(super) async fn table_rows(
         &self,
         table: &str,
         keys: Option<&[Key]>,
     ) -> Result<Option<Box<dyn CopyReader>>, SourceError> {
-        let at = |failure: Failure| failure.at(&self.target.label());
+        let to_error = |failure: Failure| failure.to_source_error(&self.target.label());
         let mut sql = self.target.session().await?;
-        let tables = relation::published(&mut sql, &self.options.publication).await.map_err(at)?;
+        let tables = relation::published(&mut sql, &self.options.publication).await.map_err(to_error)?;
         let Some(mut found) = tables.into_iter().find(|published| self.name_of(published).as_deref() == Some(table))
         else {
             return Ok(None);
@@ -78,21 +77,21 @@ impl PostgresSource {
         if let Some(keys) = keys {
             let columns = found.relation.columns.iter().filter(|column| column.key);
             let columns: Vec<&str> = columns.map(|column| &column.name[..]).collect();
-            settings::compare(&mut sql, &found.relation.quoted(), &columns).await.map_err(at)?;
-            let only = one_of(&comparable(&mut sql, found.relation.id, &columns).await.map_err(at)?, keys);
-            found.filter = Some(found.filter.map_or(only.clone(), |filter| format!("({filter}) AND {only}")));
+            settings::add_operator_schemas(&mut sql, &found.relation.quoted(), &columns).await.map_err(to_error)?;
+            let key_filter = key_condition(&comparable(&mut sql, found.relation.id, &columns).await.map_err(to_error)?, keys);
+            found.filter = Some(found.filter.map_or(key_filter.clone(), |filter| format!("({filter}) AND {key_filter}")));
         }
-        let catalog = self.renaming(Arc::new(UnloggedCatalog));
+        let catalog = self.renaming_catalog(Arc::new(UnloggedCatalog));
         Ok(Some(Box::new(TableReader::begin(self.target.clone(), sql, found, catalog.as_ref()).await?)))
     }
 
-    /// The number of the oldest transaction that is open in the cluster, prepared ones among them, and of the next one.
-    pub(super) async fn open_numbers(&self) -> Result<(u64, u64), SourceError> {
-        let question = "SELECT pg_catalog.pg_snapshot_xmin(s)::text || ' ' || pg_catalog.pg_snapshot_xmax(s)::text
+    /// Returns the XID of the cluster's oldest open transaction, including prepared ones, and the next XID.
+    pub(super) async fn open_xid_range(&self) -> Result<(u64, u64), SourceError> {
+        let query = "SELECT pg_catalog.pg_snapshot_xmin(s)::text || ' ' || pg_catalog.pg_snapshot_xmax(s)::text
              FROM pg_catalog.pg_current_snapshot() s";
-        let text = self.ask(async |sql| sql.text(question).await).await?.unwrap_or_default();
-        let numbers = text.split_once(' ').and_then(|(oldest, next)| oldest.parse().ok().zip(next.parse().ok()));
-        numbers.ok_or_else(|| {
+        let text = self.query(async |sql| sql.text(query).await).await?.unwrap_or_default();
+        let xids = text.split_once(' ').and_then(|(oldest, next)| oldest.parse().ok().zip(next.parse().ok()));
+        xids.ok_or_else(|| {
             SourceError::Stop(self.target.label().problem(Kind::SourceError, format!("{text:?} is no snapshot")))
         })
     }

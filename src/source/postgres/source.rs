@@ -1,4 +1,4 @@
-//! A server as a source: its stream, its slot, and what else it is asked.
+//! A PostgreSQL server as a source: its stream, its slot, and other queries.
 
 use super::decoding::assemble::TransactionAssembler;
 use super::decoding::charset::Charset;
@@ -8,14 +8,14 @@ use super::decoding::gid::GidPattern;
 use super::decoding::gid_watch::GidWatch;
 use super::lag::FlushHistory;
 use super::server::failover::ServerIdentity;
-use super::server::read_servers::{Continuation, ReadServers};
-use super::server::slot::{self, GrowingTimeout, SlotReading};
-use super::server::{holders, inspect};
+use super::server::tracker::{Continuation, ServerTracker};
+use super::server::slot::{self, GrowingTimeout, SlotReadOptions};
+use super::server::{slot_sessions, inspect};
 use super::stream::connection::{BlockAttempts, Connection, Positions};
 use super::stream::decoded::{DecodeState, PostgresStream};
 use super::tables::copy::PostgresSnapshot;
-use super::tables::publication_watch::{Publication, PublicationWatch, Unusable};
-use super::tables::rules::{Renaming, TableRules};
+use super::tables::publication_watch::{Publication, PublicationWatch, PublicationError};
+use super::tables::rules::{RenamingCatalog, TableRules};
 use super::tables::unpublished;
 use crate::coordinator::PublishedTable;
 use crate::flow::Retention;
@@ -27,7 +27,7 @@ use crate::record::{HybridTime, Key, OpId, SourceTransactionId};
 use crate::source::tables::{Absence, SourceTables};
 use crate::source::wal::Wal;
 use crate::source::{
-    Catalog, CopyReader, Keeper, NewSlot, Prepared, Probe, Resume, SlotCreationGuard, SlotHolder, Source, SourceError,
+    Catalog, CopyReader, ConnectionTask, NewSlot, Prepared, Probe, Resume, SlotCreationGuard, SlotSession, Source, SourceError,
     SourceSnapshot, Stream,
 };
 use async_trait::async_trait;
@@ -45,9 +45,9 @@ use tokio::sync::mpsc;
 pub struct SourceOptions {
     /// The source tablet's name.
     pub name: String,
-    /// How the server is reached.
+    /// The server's connection URL.
     pub url: String,
-    /// Where the password stands, if not in the URL.
+    /// The file that contains the password, if the URL does not.
     pub password_file: Option<PathBuf>,
     /// The publication, which must exist.
     pub publication: String,
@@ -55,12 +55,11 @@ pub struct SourceOptions {
     pub slot: String,
     /// Which published tables are replicated, and under which names.
     pub tables: Arc<TableRules>,
-    /// What of a gid names the transaction.
+    /// Extracts the transaction ID from a gid.
     pub gids: GidPattern,
-    /// What the servers of this source prepare.
+    /// Tracks the gids that this source's servers prepare.
     pub gid_watch: GidWatch,
-    /// How long creating the slot waits for any one transaction at first; [`limits::SLOT_LOCK_TIMEOUT`] unless a test is in a
-    /// hurry.
+    /// How long slot creation initially waits for any one transaction. Always [`limits::SLOT_LOCK_TIMEOUT`], except in tests.
     pub slot_lock_timeout: Duration,
 }
 
@@ -68,110 +67,108 @@ pub struct SourceOptions {
 pub struct PostgresSource {
     pub(super) target: Target,
     pub(super) options: SourceOptions,
-    /// A session for the questions that come again and again, and with whom; one asks at a time.
+    /// A cached session for recurring queries, and the identity of its server. Used by one task at a time.
     pub(super) sql: tokio::sync::Mutex<Option<(Sql, ServerIdentity)>>,
-    /// Whom the stream is read from, once that is known. Nobody else's word counts: after a failover the old primary may answer,
-    /// and what it does not know of is not over.
+    /// The server that the stream is read from, once known. Responses from any other server are rejected: after a failover the old primary may still respond, and a transaction that is unknown to it may still be open.
     pub(super) followed: Mutex<Option<ServerIdentity>>,
-    /// Which server was really read, which tells an upgraded one.
-    pub(super) witness: ReadServers,
+    /// Tracks which server this process actually read, in order to recognize it after an upgrade.
+    pub(super) server_tracker: ServerTracker,
     pub(super) positions: Mutex<Arc<Positions>>,
-    /// A slot was created here, or its creation was cut off, and its copy has not become part of the log.
-    pub(super) unfinished: AtomicBool,
-    /// A slot that begins here or later may be a successor's, and is never dropped: where the WAL ended before this process took
-    /// the stream. Without rivals there is no such place.
-    pub(super) rivals_from: AtomicU64,
-    /// With the transactions that a slot's creation waits for.
-    pub(super) patience: GrowingTimeout,
-    /// What its connections read in blocks.
-    pub(super) blocks: Arc<BlockAttempts>,
-    /// Its next change holds a value that cannot be written as text.
-    pub(super) too_long: Arc<AtomicBool>,
-    /// What its publication had when it was looked at last.
-    pub(super) look: PublicationWatch,
+    /// Whether this process created a slot, or may have, whose copy is not yet recorded in the transaction log.
+    pub(super) has_unfinished_slot: AtomicBool,
+    /// The end of the WAL before this process took over the stream. A slot that starts here or later may belong to a successor, and is never dropped. `u64::MAX` if no other process can take over.
+    pub(super) successor_lsn: AtomicU64,
+    /// How long slot creation waits for running transactions.
+    pub(super) creation_timeout: GrowingTimeout,
+    /// The outcome of earlier connections' attempts to read in blocks.
+    pub(super) block_attempts: Arc<BlockAttempts>,
+    /// Whether the next change contains a value that is too long for the text format.
+    pub(super) has_long_value: Arc<AtomicBool>,
+    /// The publication as it was last read.
+    pub(super) publication_watch: PublicationWatch,
     definitions: Mutex<Option<Arc<[TableDefinition]>>>,
     flushes: Mutex<FlushHistory>,
 }
 
 impl PostgresSource {
-    /// From the configuration. Nothing is connected yet.
+    /// Creates the source from its configuration, without connecting.
     ///
     /// # Errors
-    /// What is wrong with the URL.
+    /// The URL is invalid.
     pub fn new(options: SourceOptions) -> Result<Self, String> {
         let target = Target::parse(&options.name, &options.url, options.password_file.clone())?;
         Ok(Self {
             target,
-            patience: GrowingTimeout::new(options.slot_lock_timeout),
+            creation_timeout: GrowingTimeout::new(options.slot_lock_timeout),
             options,
             sql: tokio::sync::Mutex::default(),
             followed: Mutex::default(),
-            witness: ReadServers::default(),
+            server_tracker: ServerTracker::default(),
             positions: Mutex::default(),
-            unfinished: AtomicBool::new(false),
-            rivals_from: AtomicU64::new(u64::MAX),
-            blocks: Arc::default(),
-            too_long: Arc::default(),
-            look: PublicationWatch::default(),
+            has_unfinished_slot: AtomicBool::new(false),
+            successor_lsn: AtomicU64::new(u64::MAX),
+            block_attempts: Arc::default(),
+            has_long_value: Arc::default(),
+            publication_watch: PublicationWatch::default(),
             definitions: Mutex::default(),
             flushes: Mutex::default(),
         })
     }
 
-    pub(super) fn at(&self, failure: &Failure) -> SourceError {
-        failure.at(&self.target.label())
+    pub(super) fn source_error(&self, failure: &Failure) -> SourceError {
+        failure.to_source_error(&self.target.label())
     }
 
-    /// Asks the server on the session that is kept for it, unless that has ended meanwhile.
-    pub(super) async fn ask<T>(
+    /// Runs a query on the cached session, reconnecting if that has closed.
+    pub(super) async fn query<T>(
         &self,
-        question: impl AsyncFnOnce(&mut Sql) -> Result<T, Failure>,
+        run: impl AsyncFnOnce(&mut Sql) -> Result<T, Failure>,
     ) -> Result<T, SourceError> {
-        self.ask_if(|_| Ok(()), question).await
+        self.query_checked(|_| Ok(()), run).await
     }
 
-    /// As [`PostgresSource::ask`], and takes nobody else's word than that of the server that is followed.
-    pub(super) async fn ask_followed<T>(
+    /// Like [`PostgresSource::query`], but fails unless the server is the one that is followed.
+    pub(super) async fn query_followed<T>(
         &self,
-        question: impl AsyncFnOnce(&mut Sql) -> Result<T, Failure>,
+        run: impl AsyncFnOnce(&mut Sql) -> Result<T, Failure>,
     ) -> Result<T, SourceError> {
-        self.ask_if(|identity| self.check_followed(identity), question).await
+        self.query_checked(|identity| self.check_followed(identity), run).await
     }
 
-    pub(super) async fn ask_if<T>(
+    pub(super) async fn query_checked<T>(
         &self,
         check: impl Fn(&ServerIdentity) -> Result<(), SourceError>,
-        question: impl AsyncFnOnce(&mut Sql) -> Result<T, Failure>,
+        run: impl AsyncFnOnce(&mut Sql) -> Result<T, Failure>,
     ) -> Result<T, SourceError> {
-        let mut kept = self.sql.lock().await;
-        let alive = kept.take().and_then(|(sql, identity)| Some((sql.alive()?, identity)));
-        // After a failover the session may still be one with the server before.
+        let mut cached = self.sql.lock().await;
+        let alive = cached.take().and_then(|(sql, identity)| Some((sql.if_alive()?, identity)));
+        // After a failover, the session may still be connected to the old primary.
         let (mut sql, identity) = match alive.filter(|(_, identity)| check(identity).is_ok()) {
             Some(known) => known,
             None => {
                 let mut sql = self.target.session().await?;
-                let identity = ServerIdentity::of(&mut sql).await.map_err(|failure| self.at(&failure))?;
+                let identity = ServerIdentity::query(&mut sql).await.map_err(|failure| self.source_error(&failure))?;
                 check(&identity)?;
                 (sql, identity)
             }
         };
-        let answer = tokio::time::timeout(limits::CONNECT_TIMEOUT, question(&mut sql)).await;
-        let answer = answer.unwrap_or_else(|_| Err(Failure::lost("the server does not answer")));
-        // A standby's session outlives its promotion, and would pass for any primary's.
-        if answer.is_ok() && identity.timeline != 0 {
-            *kept = Some((sql, identity));
+        let result = tokio::time::timeout(limits::CONNECT_TIMEOUT, run(&mut sql)).await;
+        let result = result.unwrap_or_else(|_| Err(Failure::connection("the server does not answer")));
+        // Do not cache a standby's session: it outlives a promotion, and would then match any primary.
+        if result.is_ok() && identity.timeline != 0 {
+            *cached = Some((sql, identity));
         }
-        answer.map_err(|failure| self.at(&failure))
+        result.map_err(|failure| self.source_error(&failure))
     }
 
-    /// From here on this server is followed.
+    /// Sets the server that is followed from now on.
     pub(super) fn follow(&self, identity: ServerIdentity) {
         *self.followed.lock() = Some(identity);
     }
 
     pub(super) fn check_followed(&self, identity: &ServerIdentity) -> Result<(), SourceError> {
         let followed = self.followed.lock();
-        match followed.as_ref().filter(|followed| !followed.is(identity)) {
+        match followed.as_ref().filter(|followed| !followed.is_same_server(identity)) {
             None => Ok(()),
             Some(followed) => Err(SourceError::Retry(self.target.label().problem(
                 Kind::SourceUnavailable,
@@ -180,29 +177,29 @@ impl PostgresSource {
         }
     }
 
-    pub(super) fn renaming(&self, catalog: Arc<dyn Catalog>) -> Arc<dyn Catalog> {
-        Arc::new(Renaming { catalog, rules: Arc::clone(&self.options.tables) })
+    pub(super) fn renaming_catalog(&self, catalog: Arc<dyn Catalog>) -> Arc<dyn Catalog> {
+        Arc::new(RenamingCatalog { catalog, rules: Arc::clone(&self.options.tables) })
     }
 
-    /// What a slot's creation left, to be read from.
-    pub(super) async fn take(&self, holder: Sql, position: u64) -> Result<Box<dyn SourceSnapshot>, SourceError> {
+    /// Wraps the snapshot that creating a slot exported.
+    pub(super) async fn wrap_snapshot(&self, session: Sql, position: u64) -> Result<Box<dyn SourceSnapshot>, SourceError> {
         let SourceOptions { publication, tables, .. } = &self.options;
         let (target, rules) = (self.target.clone(), Arc::clone(tables));
-        Ok(Box::new(PostgresSnapshot::new(target, holder, publication, rules, position).await?))
+        Ok(Box::new(PostgresSnapshot::new(target, session, publication, rules, position).await?))
     }
 
     async fn read_publication(&self) -> Result<Publication, SourceError> {
         let (SourceOptions { publication, tables: rules, .. }, server) = (&self.options, self.target.label());
-        let read = self.ask_followed(async |sql| self.look.read(sql, publication, rules).await).await?;
+        let read = self.query_followed(async |sql| self.publication_watch.read(sql, publication, rules).await).await?;
         let read = read.map_err(|unusable| match unusable {
-            Unusable::Missing => SourceError::Retry(inspect::no_publication(&server, publication)),
-            Unusable::NameClash(clash) => SourceError::Stop(server.problem(Kind::SourceError, clash)),
+            PublicationError::Missing => SourceError::Retry(inspect::no_publication(&server, publication)),
+            PublicationError::NameClash(clash) => SourceError::Stop(server.problem(Kind::SourceError, clash)),
         })?;
         *self.definitions.lock() = Some(Arc::clone(&read.definitions));
         Ok(read)
     }
 
-    /// The server has flushed its WAL up to here by now.
+    /// Records that the server has flushed its WAL up to `position`.
     pub(super) fn note_flushed(&self, position: u64) {
         self.flushes.lock().record(position, Instant::now());
         self.positions().request(position);
@@ -219,10 +216,10 @@ impl Source for PostgresSource {
         self.target.name()
     }
 
-    async fn found_slot(&self) -> Result<Option<String>, SourceError> {
+    async fn describe_slot(&self) -> Result<Option<String>, SourceError> {
         let SourceOptions { publication, slot, .. } = &self.options;
-        let server = self.ask(async |sql| inspect::inspect(sql, publication, slot).await).await?;
-        // What else is wrong with it is said when it is to be created or read.
+        let server = self.query(async |sql| inspect::inspect(sql, publication, slot).await).await?;
+        // Other problems with the slot are reported when it is created or read.
         Ok(server.slot.filter(|found| found.plugin == "pgoutput").map(|found| match found.active_pid {
             Some(pid) => format!("slot {slot:?}, in use by process {pid},"),
             None if !found.two_phase => format!(
@@ -232,16 +229,16 @@ impl Source for PostgresSource {
         }))
     }
 
-    async fn slot_holders(&self) -> Result<Vec<SlotHolder>, SourceError> {
-        self.rivals_from.store(0, Ordering::Relaxed);
-        let end = self.ask(async |sql| sql.text("SELECT pg_catalog.pg_current_wal_insert_lsn()").await).await?;
-        self.rivals_from.store(end.as_deref().and_then(frame::parse_lsn).unwrap_or_default(), Ordering::Relaxed);
-        self.ask(async |sql| holders::find(sql, &self.options.slot).await).await
+    async fn slot_sessions(&self) -> Result<Vec<SlotSession>, SourceError> {
+        self.successor_lsn.store(0, Ordering::Relaxed);
+        let end = self.query(async |sql| sql.text("SELECT pg_catalog.pg_current_wal_insert_lsn()").await).await?;
+        self.successor_lsn.store(end.as_deref().and_then(frame::parse_lsn).unwrap_or_default(), Ordering::Relaxed);
+        self.query(async |sql| slot_sessions::find(sql, &self.options.slot).await).await
     }
 
-    async fn evict(&self, holders: &[SlotHolder]) -> Result<(), SourceError> {
-        // Without the right to do so, they end by themselves in time.
-        self.ask(async |sql| holders::end(sql, holders).await).await.map_err(|error| {
+    async fn terminate_sessions(&self, sessions: &[SlotSession]) -> Result<(), SourceError> {
+        // Without the privilege to terminate them, they eventually end on their own.
+        self.query(async |sql| slot_sessions::terminate(sql, sessions).await).await.map_err(|error| {
             SourceError::Retry(format!("an earlier leader's sessions at the slot could not be ended: {error}").into())
         })
     }
@@ -249,8 +246,8 @@ impl Source for PostgresSource {
     async fn create_slot(&self) -> Result<NewSlot, SourceError> {
         let SourceOptions { publication, slot, .. } = &self.options;
         self.distributed_tables(&mut self.target.session().await?).await?;
-        let making: SlotCreationGuard = match slot::making(&self.target, slot).await? {
-            Some(making) => Some(Box::new(making)),
+        let creation_guard: SlotCreationGuard = match slot::try_lock_creation(&self.target, slot).await? {
+            Some(creation_guard) => Some(Box::new(creation_guard)),
             None => {
                 let label = self.target.label();
                 return Err(SourceError::Retry(
@@ -258,72 +255,72 @@ impl Source for PostgresSource {
                 ));
             }
         };
-        let rivals_from = self.rivals_from.load(Ordering::Relaxed);
+        let successor_lsn = self.successor_lsn.load(Ordering::Relaxed);
         let created =
-            slot::create(&self.target, publication, slot, rivals_from, &self.patience, &self.unfinished).await?;
+            slot::create(&self.target, publication, slot, successor_lsn, &self.creation_timeout, &self.has_unfinished_slot).await?;
         self.follow(ServerIdentity::parse(&created.identity));
-        let (start, holder) = (created.start, created.snapshot);
-        let snapshot = Some(self.take(holder, start).await?);
-        Ok(NewSlot { start: OpId::end_of_term(start), identity: created.identity, snapshot, making })
+        let (start, session) = (created.start, created.snapshot);
+        let snapshot = Some(self.wrap_snapshot(session, start).await?);
+        Ok(NewSlot { start: OpId::end_of_term(start), identity: created.identity, snapshot, creation_guard })
     }
 
     async fn snapshot(&self) -> Result<Box<dyn SourceSnapshot>, SourceError> {
         self.distributed_tables(&mut self.target.session().await?).await?;
         let slot = format!("untorn_copy_{:016x}", rand::rngs::SmallRng::from_os_rng().next_u64());
-        let created = slot::snapshot(&self.target, &slot, &self.patience).await?;
+        let created = slot::snapshot(&self.target, &slot, &self.creation_timeout).await?;
         self.check_followed(&ServerIdentity::parse(&created.identity))?;
-        self.take(created.snapshot, created.start).await
+        self.wrap_snapshot(created.snapshot, created.start).await
     }
 
     async fn publication(&self) -> Result<Option<(Vec<PublishedTable>, OpId)>, SourceError> {
         let tables = self.read_publication().await?.tables.to_vec();
-        // The WAL may be flushed up to the middle of a record, which the stream cannot reach before the rest is.
-        if self.lag() > Duration::ZERO && self.positions().is_resting() {
+        // The WAL may be flushed up to the middle of a record, which the stream cannot reach until the rest is flushed.
+        if self.lag() > Duration::ZERO && self.positions().has_newly_stalled() {
             self.nudge().await.ok();
         }
         let flushed = self.flushed().await?.unwrap_or(OpId::ZERO);
-        // In this order: whatever such a transaction changed lies below where the log ends afterwards.
-        let quiet = "SELECT pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot())::text,
+        // The order matters: every change of a transaction before xmin then precedes the WAL position that is read next.
+        let horizon = "SELECT pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot())::text,
                 pg_catalog.pg_current_wal_insert_lsn()::text";
-        let quiet = self.ask_followed(async |sql| sql.query(quiet, &[]).await).await?;
-        if let Some(row) = quiet.first()
-            && let (Ok(ended), Some(below)) = (row.get::<_, &str>(0).parse(), frame::parse_lsn(row.get(1)))
+        let horizon = self.query_followed(async |sql| sql.query(horizon, &[]).await).await?;
+        if let Some(row) = horizon.first()
+            && let (Ok(xmin), Some(wal_end)) = (row.get::<_, &str>(0).parse(), frame::parse_lsn(row.get(1)))
         {
-            self.witness.hears(ended, below);
+            self.server_tracker.observe_xmin(xmin, wal_end);
         }
         Ok(Some((tables, flushed)))
     }
 
-    async fn open(&self, resume: Resume, catalog: Arc<dyn Catalog>) -> Result<(Box<dyn Stream>, Keeper), SourceError> {
+    async fn open(&self, resume: Resume, catalog: Arc<dyn Catalog>) -> Result<(Box<dyn Stream>, ConnectionTask), SourceError> {
         let SourceOptions { publication, slot, gids, slot_lock_timeout, .. } = &self.options;
         let label = self.target.label();
-        self.follows(&resume.identity);
+        self.set_expected_identity(&resume.identity);
         let mut sql = self.target.session().await?;
-        let server = inspect::inspect(&mut sql, publication, slot).await.map_err(|failure| self.at(&failure))?;
-        server.suits(&label, publication)?;
+        let server = inspect::inspect(&mut sql, publication, slot).await.map_err(|failure| self.source_error(&failure))?;
+        server.check_usable(&label, publication)?;
         let mut session = self.target.replication(*slot_lock_timeout).await?;
-        let identity = ServerIdentity::ask(&mut session).await.map_err(|failure| self.at(&failure))?;
-        let Continuation { kept, start } = self.continues(&mut sql, &mut session, &server, &identity, &resume).await?;
+        let identity = ServerIdentity::identify(&mut session).await.map_err(|failure| self.source_error(&failure))?;
+        let Continuation { encoded_identity, start } = self.check_continuation(&mut sql, &mut session, &server, &identity, &resume).await?;
         let resumes_at = start.unwrap_or(resume.after);
-        // After who answers: a slot that is not there, or a position that it lost, then has its reason.
-        server.can_resume(&label, slot, resumes_at.term)?;
-        let catalog = self.renaming(catalog);
+        // Checked after the server's identity, because a changed server explains a missing slot or a lost position.
+        server.check_resumable(&label, slot, resumes_at.term)?;
+        let catalog = self.renaming_catalog(catalog);
         let citus = self.open_citus(&mut sql, catalog.as_ref()).await?;
-        // Within a term the server cannot resume: it sends that transaction again, and the rest is dropped here.
+        // The server cannot resume within a term. It resends that transaction, and the duplicate records are dropped here.
         let after = if resumes_at.index == u64::MAX { resumes_at.term } else { 0 };
-        let in_binary = self.too_long.load(Ordering::Relaxed);
-        let charset = if in_binary { None } else { Charset::of(&self.target, &mut sql).await? };
+        let in_binary = self.has_long_value.load(Ordering::Relaxed);
+        let charset = if in_binary { None } else { Charset::load(&self.target, &mut sql).await? };
         if charset.is_some() {
-            session.command("SET client_encoding TO 'SQL_ASCII'").await.map_err(|failure| self.at(&failure))?;
+            session.command("SET client_encoding TO 'SQL_ASCII'").await.map_err(|failure| self.source_error(&failure))?;
         }
-        let forgotten = server.slot.as_ref().map_or(0, |slot| slot.confirmed);
-        let resumed_at = resumes_at.term.saturating_sub(u64::from(resumes_at.index != u64::MAX)).max(forgotten);
-        let too_long = self.too_long.clone();
-        let reading = SlotReading { slot: slot.clone(), publication: publication.clone(), in_binary, too_long };
-        if let Some(logged) = resume.last_commit.filter(|_| forgotten < resumed_at) {
-            self.check_history(&reading, logged, forgotten..resumed_at).await?;
+        let confirmed = server.slot.as_ref().map_or(0, |slot| slot.confirmed);
+        let resumed_at = resumes_at.term.saturating_sub(u64::from(resumes_at.index != u64::MAX)).max(confirmed);
+        let has_long_value = self.has_long_value.clone();
+        let read_options = SlotReadOptions { slot: slot.clone(), publication: publication.clone(), in_binary, has_long_value };
+        if let Some(logged) = resume.last_commit.filter(|_| confirmed < resumed_at) {
+            self.check_history(&read_options, logged, confirmed..resumed_at).await?;
         }
-        session.watch_behind(resumed_at).await.map_err(|failure| self.at(&failure))?;
+        session.watch_after(resumed_at).await.map_err(|failure| self.source_error(&failure))?;
         let positions = Arc::new(Positions::default());
         positions.set_reached(resumed_at);
         let (sender, groups) = mpsc::channel(limits::FRAME_GROUPS);
@@ -331,13 +328,13 @@ impl Source for PostgresSource {
             target: self.target.clone(),
             identity: identity.clone(),
             session,
-            reading,
+            read_options,
             positions: positions.clone(),
             groups: sender,
             received: after,
             resumed_at,
-            feedback: server.feedback,
-            attempts: (server.answers_in_blocks() && !in_binary && charset.is_none()).then(|| self.blocks.clone()),
+            feedback_interval: server.feedback_interval,
+            attempts: (server.supports_blocks() && !in_binary && charset.is_none()).then(|| self.block_attempts.clone()),
         };
         let may_begin = connection.attempts.as_ref().is_some_and(|attempts| attempts.may_begin());
         let copy = match may_begin && server.is_far_ahead_of(after) {
@@ -347,14 +344,14 @@ impl Source for PostgresSource {
         if copy.is_none() {
             connection.start().await?;
         }
-        self.witness.read(&identity, ServerIdentity::parse(&kept).ended);
+        self.server_tracker.on_opened(&identity, ServerIdentity::parse(&encoded_identity).xmin);
         self.follow(identity);
         *self.positions() = positions.clone();
-        let keeper: Keeper = match copy {
+        let task: ConnectionTask = match copy {
             Some(copy) => Box::pin(connection.catch_up_and_run(copy)),
             None => Box::pin(connection.run()),
         };
-        let number = rand::rngs::SmallRng::from_os_rng().next_u64();
+        let connection_id = rand::rngs::SmallRng::from_os_rng().next_u64();
         let stream = PostgresStream {
             target: self.target.clone(),
             groups,
@@ -365,37 +362,37 @@ impl Source for PostgresSource {
             publication: publication.clone(),
             gids: gids.clone(),
             gid_watch: self.options.gid_watch.clone(),
-            columns: self.look.columns.clone(),
+            columns: self.publication_watch.columns.clone(),
             sql: Some(sql),
-            assembler: TransactionAssembler::new(self.target.name(), gids.clone(), number, &resume),
-            state: DecodeState::new(in_binary.then(|| self.too_long.clone()), charset),
+            assembler: TransactionAssembler::new(self.target.name(), gids.clone(), connection_id, &resume),
+            state: DecodeState::new(in_binary.then(|| self.has_long_value.clone()), charset),
             commits: CommitWatch::new(resumed_at, resume.last_commit),
-            identity: kept,
+            identity: encoded_identity,
             start,
             backlog_end: OpId::end_of_term(server.flushed),
         };
-        Ok((Box::new(stream), keeper))
+        Ok((Box::new(stream), task))
     }
 
-    fn follows(&self, identity: &str) {
+    fn set_expected_identity(&self, identity: &str) {
         if !identity.is_empty() {
             let identity = ServerIdentity::parse(identity);
-            self.witness.is_kept(identity.ended);
+            self.server_tracker.on_logged(identity.xmin);
             self.follow(identity);
         }
     }
 
-    fn known(&self) -> Option<String> {
-        let taken = self.positions().logged();
-        self.witness.known(taken).map(|identity| identity.kept())
+    fn identity_update(&self) -> Option<String> {
+        let logged = self.positions().logged();
+        self.server_tracker.identity_update(logged).map(|identity| identity.encode())
     }
 
-    fn is_mended(&self) {
-        self.witness.is_mended();
+    fn on_operator_retry(&self) {
+        self.server_tracker.on_operator_retry();
     }
 
-    fn slot_stands(&self) {
-        self.unfinished.store(false, Ordering::Release);
+    fn keep_slot(&self) {
+        self.has_unfinished_slot.store(false, Ordering::Release);
     }
 
     async fn abandon_slot(&self) {
@@ -413,8 +410,8 @@ impl Probe for PostgresSource {
         Some(self)
     }
 
-    fn remark(&self) -> Option<String> {
-        self.options.gid_watch.remark()
+    fn warning(&self) -> Option<String> {
+        self.options.gid_watch.warning()
     }
 
     fn lag(&self) -> Duration {
@@ -422,8 +419,8 @@ impl Probe for PostgresSource {
         self.flushes.lock().lag(reached, Instant::now())
     }
 
-    fn silence(&self) -> Option<Problem> {
-        // Not in one expression: both take the lock of the positions.
+    fn stall_reason(&self) -> Option<Problem> {
+        // Two statements, because both calls lock the positions.
         let is_behind = self.lag() > Duration::ZERO;
         let warning = self.positions().standby_warning().filter(|_| is_behind)?;
         let problem =
@@ -432,27 +429,27 @@ impl Probe for PostgresSource {
     }
 
     async fn flushed(&self) -> Result<Option<OpId>, SourceError> {
-        let asked = self.ask_followed(async |sql| sql.text("SELECT pg_catalog.pg_current_wal_flush_lsn()").await);
-        let text = asked.await?;
+        let query = self.query_followed(async |sql| sql.text("SELECT pg_catalog.pg_current_wal_flush_lsn()").await);
+        let text = query.await?;
         let position = text.as_deref().and_then(frame::parse_lsn).unwrap_or_default();
         self.note_flushed(position);
         Ok(Some(OpId::end_of_term(position)))
     }
 
     async fn prepared(&self) -> Result<Vec<Prepared>, SourceError> {
-        let question = "SELECT gid, (EXTRACT(EPOCH FROM prepared) * 1000000)::int8
+        let query = "SELECT gid, (EXTRACT(EPOCH FROM prepared) * 1000000)::int8
              FROM pg_catalog.pg_prepared_xacts WHERE database = pg_catalog.current_database() ORDER BY prepared";
-        let rows = self.ask_followed(async |sql| sql.query(question, &[]).await).await?;
-        let one = |row: &tokio_postgres::Row| {
+        let rows = self.query_followed(async |sql| sql.query(query, &[]).await).await?;
+        let to_prepared = |row: &tokio_postgres::Row| {
             let gid: String = row.get(0);
             let transaction = SourceTransactionId::first(self.options.gids.transaction(&gid).as_bytes());
             let since = HybridTime::from_micros(u64::try_from(row.get::<_, i64>(1)).unwrap_or_default());
             Prepared { gid, transaction, since }
         };
-        Ok(rows.iter().map(one).collect())
+        Ok(rows.iter().map(to_prepared).collect())
     }
 
-    /// A PostgreSQL stream carries the end of every branch that it carries, so nothing is ever left to be asked for.
+    /// A PostgreSQL stream carries the end of each of its branches, so there is never anything to query.
     async fn not_running(
         &self,
         _transactions: Vec<SourceTransactionId>,
@@ -461,12 +458,12 @@ impl Probe for PostgresSource {
     }
 
     async fn retention(&self) -> Result<Option<Retention>, SourceError> {
-        // While tables are copied, nobody else asks.
+        // While tables are being copied, nothing else samples the flush position.
         self.flushed().await.ok();
-        self.held_back().await
+        self.slot_retention().await
     }
 
-    async fn published(&self) -> Result<Option<Vec<String>>, SourceError> {
+    async fn published_tables(&self) -> Result<Option<Vec<String>>, SourceError> {
         self.published_names().await.map(Some)
     }
 
@@ -475,11 +472,11 @@ impl Probe for PostgresSource {
     }
 
     async fn open_transactions(&self) -> Result<(u64, u64), SourceError> {
-        self.open_numbers().await
+        self.open_xid_range().await
     }
 
     async fn nudge(&self) -> Result<(), SourceError> {
-        self.ask(async |sql| sql.text(super::wal::MARK).await).await?;
+        self.query(async |sql| sql.text(super::wal::EMIT_MESSAGE).await).await?;
         Ok(())
     }
 }
@@ -495,15 +492,15 @@ impl SourceTables for PostgresSource {
     }
 
     fn altered_ago(&self) -> Option<Duration> {
-        self.look.columns.altered_ago()
+        self.publication_watch.columns.altered_ago()
     }
 
     async fn absences(&self, names: &[String]) -> Result<BTreeMap<String, Absence>, SourceError> {
         let (SourceOptions { publication, tables: rules, .. }, server) = (&self.options, self.target.label());
-        self.ask_followed(async |sql| unpublished::absences(sql, &server, publication, rules, names).await).await
+        self.query_followed(async |sql| unpublished::absences(sql, &server, publication, rules, names).await).await
     }
 
-    fn restricted(&self) -> Problem {
+    fn restricted_problem(&self) -> Problem {
         let publication = &self.options.publication;
         let message = format!("publication {publication:?} has stopped sending some kinds of changes");
         (self.target.label().problem(Kind::PublicationRestricted, message))
@@ -534,9 +531,9 @@ mod tests {
         };
         let source = PostgresSource::new(options).unwrap();
         source.positions().set_standby_warning(Some("replication slot \"b\" is not active".into()));
-        assert_eq!(source.silence(), None);
+        assert_eq!(source.stall_reason(), None);
         source.note_flushed(100);
         tokio::time::sleep(Duration::from_millis(2)).await;
-        assert_eq!(source.silence().map(|problem| problem.kind), Some(Kind::SourceWaitsForStandby));
+        assert_eq!(source.stall_reason().map(|problem| problem.kind), Some(Kind::SourceWaitsForStandby));
     }
 }

@@ -1,42 +1,42 @@
-//! Marks in a server's WAL, and its archive.
+//! Writes points into a server's WAL, and waits for them to be archived.
 
 use super::PostgresSource;
 use super::decoding::frame::{lsn, parse_lsn};
 use super::server::failover::ServerIdentity;
-use crate::limits::{ARCHIVE_LOOK_EVERY, ARCHIVE_SWITCH_AGAIN};
+use crate::limits::{ARCHIVE_POLL_INTERVAL, ARCHIVE_SWITCH_AGAIN};
 use crate::postgres::{Failure, Sql, quote};
 use crate::problem::Kind;
 use crate::source::SourceError;
-use crate::source::wal::{Wal, WalMark};
+use crate::source::wal::{Wal, WalPoint};
 use async_trait::async_trait;
 use tokio::time::{Instant, sleep};
 
-/// An empty message, which its commit flushes. A standby that does not answer must not hold it up.
-pub(super) const MARK: &str = "BEGIN; SET LOCAL synchronous_commit = local;
+/// Writes an empty message, which its commit flushes. An unresponsive standby must not block it.
+pub(super) const EMIT_MESSAGE: &str = "BEGIN; SET LOCAL synchronous_commit = local;
     SELECT pg_catalog.pg_logical_emit_message(true, 'untorn', ''); COMMIT";
 const MAY_SWITCH: &str = "pg_catalog.has_function_privilege('pg_catalog.pg_switch_wal()', 'EXECUTE')";
 
 #[async_trait]
 impl Wal for PostgresSource {
-    async fn mark(&self) -> Result<WalMark, SourceError> {
-        let mark = self.ask_followed(async |sql| mark(sql).await).await?;
-        self.positions().request(mark.position);
-        Ok(mark)
+    async fn write_point(&self) -> Result<WalPoint, SourceError> {
+        let point = self.query_followed(async |sql| write_point(sql).await).await?;
+        self.positions().request(point.position);
+        Ok(point)
     }
 
     async fn flush(&self) -> Result<u64, SourceError> {
-        let end = self.ask_followed(async |sql| flush(sql).await).await?;
+        let end = self.query_followed(async |sql| flush(sql).await).await?;
         self.positions().request(end);
         Ok(end)
     }
 
     async fn check_archiving(&self) -> Result<(), SourceError> {
-        let question = format!(
+        let query = format!(
             "SELECT pg_catalog.current_setting('archive_mode') <> 'off',
                 pg_catalog.current_setting('archive_timeout') <> '0' OR {MAY_SWITCH}"
         );
-        let rows = self.ask_followed(async |sql| sql.query(question.as_str(), &[]).await).await?;
-        let fault = match rows.first().map(|row| (row.get(0), row.get(1))) {
+        let rows = self.query_followed(async |sql| sql.query(query.as_str(), &[]).await).await?;
+        let message = match rows.first().map(|row| (row.get(0), row.get(1))) {
             Some((false, _)) => "archive_mode is off, so a backup cannot be recovered to a cut. Set archive_mode and \
                  archive_command; or use --no-archive-wait if another program, such as pg_receivewal, keeps the WAL"
                 .to_owned(),
@@ -47,19 +47,19 @@ impl Wal for PostgresSource {
             ),
             _ => return Ok(()),
         };
-        Err(SourceError::Stop(self.target.label().problem(Kind::SourceError, fault)))
+        Err(SourceError::Stop(self.target.label().problem(Kind::SourceError, message)))
     }
 
-    async fn archive(&self, mark: &WalMark, deadline: Instant) -> Result<(), SourceError> {
+    async fn wait_for_archive(&self, point: &WalPoint, deadline: Instant) -> Result<(), SourceError> {
         let failed = |what: String| SourceError::Retry(self.target.label().problem(Kind::SourceUnavailable, what));
         let mut switched: Option<Instant> = None;
         loop {
-            let Archiver { needed, last, failing } =
-                self.ask_followed(async |sql| archiver(sql, mark.position).await).await?;
-            if !needed.starts_with(&format!("{:08X}", mark.timeline)) {
+            let ArchiverStatus { needed, last, failing } =
+                self.query_followed(async |sql| archiver_status(sql, point.position).await).await?;
+            if !needed.starts_with(&format!("{:08X}", point.timeline)) {
                 return Err(failed("a standby took over while the cut was taken; run the command again".into()));
             }
-            // Segments are archived in the order of their names. A backup's label or a timeline's history hides the last one.
+            // Segments are archived in name order. A backup label or timeline history file hides which segment was archived last.
             let is_segment = last.len() == needed.len();
             if is_segment && last >= needed {
                 return Ok(());
@@ -73,21 +73,21 @@ impl Wal for PostgresSource {
             }
             let is_hidden = !is_segment && !last.is_empty() && failing.is_none();
             if switched.is_none_or(|at| is_hidden && at.elapsed() > ARCHIVE_SWITCH_AGAIN) {
-                self.ask_followed(async |sql| switch(sql).await).await?;
+                self.query_followed(async |sql| switch(sql).await).await?;
                 switched = Some(Instant::now());
             }
-            sleep(ARCHIVE_LOOK_EVERY).await;
+            sleep(ARCHIVE_POLL_INTERVAL).await;
         }
     }
 }
 
-async fn mark(sql: &mut Sql) -> Result<WalMark, Failure> {
-    let position = sql.text(MARK).await?.as_deref().and_then(parse_lsn);
-    let ServerIdentity { system, timeline, database, database_id, .. } = ServerIdentity::of(sql).await?;
+async fn write_point(sql: &mut Sql) -> Result<WalPoint, Failure> {
+    let position = sql.text(EMIT_MESSAGE).await?.as_deref().and_then(parse_lsn);
+    let ServerIdentity { system, timeline, database, database_oid: database_id, .. } = ServerIdentity::query(sql).await?;
     // Shards that were cloned from one backup have one system identifier.
     let started = sql.text("SELECT pg_catalog.pg_postmaster_start_time()").await?.unwrap_or_default();
-    let (position, system_identifier) = position.zip(system.parse().ok()).ok_or_else(unanswered)?;
-    Ok(WalMark {
+    let (position, system_identifier) = position.zip(system.parse().ok()).ok_or_else(no_wal_position)?;
+    Ok(WalPoint {
         position,
         system_identifier,
         timeline,
@@ -101,37 +101,37 @@ async fn flush(sql: &mut Sql) -> Result<u64, Failure> {
     let flushed_end =
         "SELECT at FROM pg_catalog.pg_current_wal_insert_lsn() at WHERE at <= pg_catalog.pg_current_wal_flush_lsn()";
     let end = match sql.text(flushed_end).await? {
-        None => sql.text(MARK).await?,
+        None => sql.text(EMIT_MESSAGE).await?,
         end => end,
     };
-    end.as_deref().and_then(parse_lsn).ok_or_else(unanswered)
+    end.as_deref().and_then(parse_lsn).ok_or_else(no_wal_position)
 }
 
-/// Ends the current WAL file, if the role may; else `archive_timeout` does. Neither ends an empty one.
+/// Switches to a new WAL file if the role may do so. Otherwise `archive_timeout` does. Neither switches away from an empty file.
 async fn switch(sql: &mut Sql) -> Result<(), Failure> {
-    if sql.text(&format!("{MARK}; SELECT {MAY_SWITCH}")).await?.as_deref() == Some("t") {
+    if sql.text(&format!("{EMIT_MESSAGE}; SELECT {MAY_SWITCH}")).await?.as_deref() == Some("t") {
         sql.text("SELECT pg_catalog.pg_switch_wal()").await?;
     }
     Ok(())
 }
 
-/// Names of WAL files.
-struct Archiver {
+/// The archiver's state, as WAL file names.
+struct ArchiverStatus {
     needed: String,
-    /// Empty before the first one is archived.
+    /// Empty until the first file is archived.
     last: String,
     failing: Option<String>,
 }
 
-async fn archiver(sql: &mut Sql, position: u64) -> Result<Archiver, Failure> {
-    let question = "SELECT pg_catalog.pg_walfile_name($1::text::pg_lsn), coalesce(last_archived_wal, ''),
+async fn archiver_status(sql: &mut Sql, position: u64) -> Result<ArchiverStatus, Failure> {
+    let query = "SELECT pg_catalog.pg_walfile_name($1::text::pg_lsn), coalesce(last_archived_wal, ''),
             CASE WHEN last_failed_time > coalesce(last_archived_time, '-infinity') THEN last_failed_wal END
          FROM pg_catalog.pg_stat_archiver";
-    let rows = sql.query(question, &[&lsn(position)]).await?;
-    let row = rows.first().ok_or_else(unanswered)?;
-    Ok(Archiver { needed: row.get(0), last: row.get(1), failing: row.get(2) })
+    let rows = sql.query(query, &[&lsn(position)]).await?;
+    let row = rows.first().ok_or_else(no_wal_position)?;
+    Ok(ArchiverStatus { needed: row.get(0), last: row.get(1), failing: row.get(2) })
 }
 
-fn unanswered() -> Failure {
-    Failure::lost("the server does not say where its WAL is")
+fn no_wal_position() -> Failure {
+    Failure::connection("the server does not say where its WAL is")
 }

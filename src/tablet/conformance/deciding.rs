@@ -1,17 +1,17 @@
-//! Rules of decisions: applied in order, discarded, resolved, and one writer a key.
+//! Rules for decisions: applying in order, discarding, resolving writes, and one writer per key.
 
 use super::*;
 
-/// Decisions are heard in order, and hearing one again changes nothing.
-pub async fn applies_in_order_and_again(rig: Rig) {
+/// Decisions are received in order, and receiving one again has no effect.
+pub async fn applies_in_order_and_idempotently(rig: Rig) {
     let mut rig = rig.announced().await;
     rig.store(batch(S1, 0, vec![(1, vec![put(1, "a", "1")]), (2, vec![put(2, "b", "1")])])).await;
     rig.decide(0, vec![commit(2, 10, vec![branch(S1, 1)])]).await;
     let wrong = rig.tablet().apply(decisions(0, 3, vec![])).await;
-    assert_eq!(wrong, Err(TabletError::HeardOther { heard: LogPosition(2), follows: LogPosition(0) }));
+    assert_eq!(wrong, Err(TabletError::ApplyOutOfOrder { received: LogPosition(2), follows: LogPosition(0) }));
     let applied = rig.tablet().sync().await.unwrap();
-    assert_eq!((applied.heard, applied.applied), (LogPosition(2), LogPosition(2)));
-    // A branch that is gone was applied.
+    assert_eq!((applied.received, applied.applied), (LogPosition(2), LogPosition(2)));
+    // A branch that no longer exists has already been applied.
     rig.decide(2, vec![commit(3, 10, vec![branch(S1, 1)]), commit(4, 20, vec![branch(S1, 2)])]).await;
     rig.tablet().sync().await.unwrap();
     rig.restart();
@@ -21,14 +21,14 @@ pub async fn applies_in_order_and_again(rig: Rig) {
         "its storage may be an older one: {unannounced:?}"
     );
     let announced = rig.tablet().announce("log", ReplicaTabletId(1), OWNER).await.unwrap();
-    assert_eq!((announced.heard, announced.applied), (LogPosition(4), LogPosition(4)));
+    assert_eq!((announced.received, announced.applied), (LogPosition(4), LogPosition(4)));
     assert_eq!(rig.rows(4, LATEST).await, pairs(&[("a", "1"), ("b", "1")]));
     assert_eq!(rig.tablet().stats().await.unwrap().provisional_branches, 0);
     let above = rig.tablet().apply(decisions(4, 5, vec![commit(6, 1, vec![])])).await;
     assert!(matches!(above, Err(TabletError::Refused(_))), "{above:?}");
 }
 
-/// A transaction that takes several steps to apply is applied whole.
+/// A transaction that takes several steps to apply is applied completely.
 pub async fn applies_a_large_transaction(rig: Rig) {
     let mut rig = rig.announced().await;
     let value = "x".repeat(64 << 10);
@@ -42,22 +42,22 @@ pub async fn applies_a_large_transaction(rig: Rig) {
     rig.resume().await;
     assert_eq!(rig.tablet().stats().await.unwrap().provisional_records, 64);
     rig.decide(0, vec![commit(1, 10, vec![branch(S1, 1)])]).await;
-    let (mut seen, mut after) = (0, None);
+    let (mut rows_read, mut after) = (0, None);
     loop {
         let page = rig.tablet().read(ReadRequest { after, ..request(1, LATEST) }).await.unwrap();
-        seen += page.rows.len();
+        rows_read += page.rows.len();
         assert!(page.rows.len() < 32, "a page holds about {PAGE_BYTES} bytes");
         after = page.more_after;
         if after.is_none() {
             break;
         }
     }
-    assert_eq!(seen, 64);
+    assert_eq!(rows_read, 64);
     let stats = rig.tablet().stats().await.unwrap();
     assert_eq!((stats.provisional_branches, stats.provisional_records, stats.provisional_bytes), (0, 0, 0));
 }
 
-/// Aborted branches leave nothing.
+/// Aborted branches leave no data behind.
 pub async fn discards_aborted_branches(rig: Rig) {
     let rig = rig.announced().await;
     rig.store(batch(S1, 0, vec![(1, vec![put(1, "a", "1")]), (2, vec![put(2, "a", "2")])])).await;
@@ -67,14 +67,14 @@ pub async fn discards_aborted_branches(rig: Rig) {
     assert_eq!(rig.tablet().stats().await.unwrap().provisional_branches, 0);
 }
 
-/// A stream that left leaves nothing but what is decided later, and nothing more of it is taken.
-pub async fn lets_go_of_a_stream_that_left(rig: Rig) {
+/// Removing a stream keeps only the branches that will be decided later, and rejects any further data from it.
+pub async fn cleans_up_a_removed_stream(rig: Rig) {
     let mut rig = rig.announced().await;
     let reported = vec![(1, vec![put(1, "a", "1")]), (2, vec![put(2, "b", "1")]), (3, vec![put(3, "c", "1")])];
     rig.store(batch(S1, 0, reported)).await;
     rig.store(batch(S2, 0, vec![(1, vec![put(1, "d", "1")])])).await;
     rig.chunk(1, 7, 1, vec![put(4, "e", "1")]).await.unwrap();
-    let left = Work::Left { stream: S1, kept: vec![branch(S1, 1), branch(S1, 3)] };
+    let left = Work::Left { stream: S1, retained: vec![branch(S1, 1), branch(S1, 3)] };
     rig.decide(0, vec![Decided { position: LogPosition(1), work: left }]).await;
     rig.tablet().sync().await.unwrap();
     for _ in 0..2 {
@@ -93,7 +93,7 @@ pub async fn lets_go_of_a_stream_that_left(rig: Rig) {
     assert_eq!((stats.provisional_branches, stats.provisional_records, stats.provisional_bytes), (0, 0, 0));
 }
 
-/// A version older than a newer committed one does not win, and stays in the history.
+/// A version that is older than an already committed one does not override it, and stays in the history.
 pub async fn keeps_older_commits_as_history(rig: Rig) {
     let rig = rig.announced().await;
     rig.transaction(S1, 1, 20, 0, vec![put(1, "a", "new")]).await;
@@ -103,12 +103,12 @@ pub async fn keeps_older_commits_as_history(rig: Rig) {
     assert_eq!(rig.rows(2, 15).await, pairs(&[("a", "old")]));
     assert_eq!(rig.rows(1, 15).await, pairs(&[]));
     assert_eq!(rig.rows(3, LATEST).await, pairs(&[("b", "1")]));
-    let told = |history: &[(u64, &str)]| history.iter().map(|(t, v)| (*t, (*v).to_owned())).collect::<Vec<_>>();
-    assert_eq!(rig.history(3).await, told(&[(30, "gone"), (20, "new"), (10, "old"), (30, "1")]));
-    assert_eq!(rig.history(1).await, told(&[(20, "new")]));
+    let to_history = |history: &[(u64, &str)]| history.iter().map(|(t, v)| (*t, (*v).to_owned())).collect::<Vec<_>>();
+    assert_eq!(rig.history(3).await, to_history(&[(30, "gone"), (20, "new"), (10, "old"), (30, "1")]));
+    assert_eq!(rig.history(1).await, to_history(&[(20, "new")]));
 }
 
-/// Within one transaction later writes of a branch win, and a write beats another stream's delete.
+/// Within one transaction, a branch's later writes win, and a put overrides another stream's delete.
 pub async fn resolves_writes_of_one_transaction(rig: Rig) {
     let rig = rig.announced().await;
     let writes = vec![put(1, "moved", "there"), put(2, "twice", "1"), put(3, "twice", "2")];
@@ -119,7 +119,7 @@ pub async fn resolves_writes_of_one_transaction(rig: Rig) {
     assert_eq!(rig.history(1).await.len(), 3, "one version a key and transaction");
 }
 
-/// TRUNCATE removes what its stream wrote, for readers above it.
+/// TRUNCATE removes its own stream's rows, for readers at later read points.
 pub async fn truncates_one_streams_rows(rig: Rig) {
     let mut rig = rig.announced().await;
     rig.copied(S1, 1, 1, &[("copied", "1")]).await;
@@ -133,8 +133,7 @@ pub async fn truncates_one_streams_rows(rig: Rig) {
     assert_eq!(rig.rows(5, 29).await, pairs(&[("a", "1"), ("b", "1"), ("copied", "1")]));
 }
 
-/// Without a common clock, whoever puts a row under a key where another stream's is, is refused until that one is gone;
-/// a row that moves from one to the other is not.
+/// Without a common clock, a stream that puts a row under a key where another stream has one is rejected until that row is deleted. A row that moves between streams is not rejected.
 pub async fn lets_a_key_have_one_writer(rig: Rig) {
     let mut rig = rig.announced().await;
     let next = |stream, follows| batch(stream, follows, vec![(follows + 1, vec![put(follows + 1, "next", "1")])]);
@@ -145,7 +144,7 @@ pub async fn lets_a_key_have_one_writer(rig: Rig) {
         let decided = ApplyBatch { one_writer: true, ..decisions(position - 1, position, decided) };
         rig.tablet().apply(decided).await.unwrap();
     };
-    // Moved within one transaction, whichever branch comes first, and by one after the other.
+    // Rows move within one transaction, in either branch order, and in two consecutive transactions.
     rig.store(batch(S1, 0, vec![(1, vec![put(1, "m", "1"), put(2, "n", "1"), put(3, "a", "first")])])).await;
     commit(&rig, 1, vec![branch(S1, 1)]).await;
     rig.store(batch(S1, 3, vec![(4, vec![delete(4, "m")])])).await;
@@ -161,15 +160,15 @@ pub async fn lets_a_key_have_one_writer(rig: Rig) {
     assert_eq!(rig.tablet().write_provisional(next(S2, 4)).await.map(drop), refused("a", S1));
     rig.resume().await;
     assert_eq!(rig.tablet().announce_puller(S2, OWNER, PULLER).await.map(drop), refused("a", S1));
-    let shown = pairs(&[("a", "second"), ("m", "2"), ("n", "2"), ("own", "2")]);
-    assert_eq!(rig.rows(5, LATEST).await, shown, "what was decided is shown whole");
-    // The first one's row goes, and takes the second one's not with it.
+    let visible = pairs(&[("a", "second"), ("m", "2"), ("n", "2"), ("own", "2")]);
+    assert_eq!(rig.rows(5, LATEST).await, visible, "what was decided is shown whole");
+    // Deleting the first stream's row does not delete the second stream's row.
     rig.store(batch(S1, 5, vec![(6, vec![delete(6, "a")])])).await;
     commit(&rig, 6, vec![branch(S1, 6)]).await;
-    assert_eq!(rig.rows(6, LATEST).await, shown);
+    assert_eq!(rig.rows(6, LATEST).await, visible);
     rig.store(next(S2, 4)).await;
 
-    // Two rows of one key in one transaction; then the first one's goes, and its others.
+    // Both streams write the same keys in one transaction. Then the first stream deletes one row, and truncates the rest.
     let both = |stream, follows, value| {
         batch(stream, follows, vec![(follows + 1, vec![put(follows + 1, "b", value), put(follows + 2, "c", value)])])
     };
@@ -183,6 +182,6 @@ pub async fn lets_a_key_have_one_writer(rig: Rig) {
     rig.store(batch(S1, 9, vec![(10, vec![truncate(10)])])).await;
     commit(&rig, 9, vec![branch(S1, 10)]).await;
     rig.store(next(S2, 7)).await;
-    let shown = [("a", "second"), ("b", "second"), ("c", "second"), ("m", "2"), ("n", "2"), ("own", "2")];
-    assert_eq!(rig.rows(9, LATEST).await, pairs(&shown));
+    let visible = [("a", "second"), ("b", "second"), ("c", "second"), ("m", "2"), ("n", "2"), ("own", "2")];
+    assert_eq!(rig.rows(9, LATEST).await, pairs(&visible));
 }

@@ -1,9 +1,9 @@
-//! Rules of reads: what is seen at which point, and for how long.
+//! Rules for reads: what is visible at which read point, and for how long.
 
 use super::*;
 
-/// Undecided writes are invisible; decided ones are seen from their position on, whole.
-pub async fn shows_what_is_decided_at_its_position(rig: Rig) {
+/// Undecided writes are invisible. Decided ones become visible atomically at their position.
+pub async fn writes_are_visible_from_their_decision(rig: Rig) {
     let rig = rig.announced().await;
     rig.store(batch(S1, 0, vec![(1, vec![put(2, "a", "1"), put(3, "b", "1")])])).await;
     assert_eq!(rig.rows(0, LATEST).await, pairs(&[]));
@@ -14,7 +14,7 @@ pub async fn shows_what_is_decided_at_its_position(rig: Rig) {
     assert_eq!(rig.rows(4, 100).await, pairs(&[("a", "1"), ("b", "1")]));
 }
 
-/// A read waits until the tablet has heard the log up to its point.
+/// A read waits until the tablet has received the transaction log up to its read point.
 pub async fn reads_wait_for_the_log(rig: Rig) {
     let rig = rig.announced().await;
     rig.store(batch(S1, 0, vec![(1, vec![put(1, "a", "1")])])).await;
@@ -24,7 +24,7 @@ pub async fn reads_wait_for_the_log(rig: Rig) {
     assert_eq!(rows, pairs(&[("a", "1")]));
 }
 
-/// A key with many versions is read at every time.
+/// A key with many versions can be read as of any time.
 pub async fn reads_long_chains(rig: Rig) {
     let rig = rig.announced().await;
     for n in 1..=100 {
@@ -48,8 +48,7 @@ fn safe(position: u64, time: u64) -> Option<ReadPoint> {
     Some(ReadPoint { position: LogPosition(position), time: HybridTime::from_u64(time) })
 }
 
-/// The safe point can be read however far the log goes on beyond it, also where it was heard of long after the one before:
-/// a source that is idle brings no other.
+/// The newest safe read point stays readable however far the log advances, even if it arrived long after the previous one: an idle source produces no newer one.
 pub async fn reads_the_safe_point_for_as_long_as_it_is_the_newest(rig: Rig) {
     let mut rig = rig.announced().await;
     let second = |n: u64| HybridTime::from_micros(n * 1_000_000).to_u64();
@@ -58,7 +57,7 @@ pub async fn reads_the_safe_point_for_as_long_as_it_is_the_newest(rig: Rig) {
     rig.tablet().apply(ApplyBatch { safe: safe(1, second(60)), ..first }).await.unwrap();
     rig.tablet().sync().await.unwrap();
     rig.resume().await;
-    // An hour is missed. It comes in two parts, and what the first part rests on is in the second one.
+    // The tablet misses an hour. The backlog arrives in two parts, and the safe read point that covers the first arrives with the second.
     let hour = second(3_660);
     rig.tablet().apply(decisions(1, 8, vec![commit(2, hour, vec![branch(S1, 2)])])).await.unwrap();
     for through in [9, 10] {
@@ -68,7 +67,7 @@ pub async fn reads_the_safe_point_for_as_long_as_it_is_the_newest(rig: Rig) {
     }
 }
 
-/// Versions that no reader can see go; reads below what is kept are refused, after a restart too.
+/// Versions that no reader can see are garbage-collected. Reads before the horizon are rejected, even after a restart.
 pub async fn collects_old_versions(rig: Rig) {
     let mut rig = rig.announced().await;
     let second = |n: u64| HybridTime::from_micros(n * 1_000_000).to_u64();
@@ -83,20 +82,19 @@ pub async fn collects_old_versions(rig: Rig) {
     }
     rig.tablet().sync().await.unwrap();
     rig.resume().await;
-    // Ten minutes are kept.
+    // The retention period is ten minutes.
     assert_eq!(rig.rows(40, LATEST).await, pairs(&[("a", "40")]));
     assert_eq!(rig.rows(40, second(31 * 60)).await, pairs(&[("a", "31")]));
     let old = rig.tablet().read(request(40, second(28 * 60))).await;
     assert!(matches!(old, Err(TabletError::TooOld { .. })), "{old:?}");
     let old = rig.tablet().read(request(28, LATEST)).await;
     assert!(matches!(old, Err(TabletError::TooOld { .. })), "{old:?}");
-    let left = rig.history(40).await.len();
-    assert!(left < 40, "{left} of 80 versions are left");
+    let remaining = rig.history(40).await.len();
+    assert!(remaining < 40, "{remaining} of 80 versions are left");
 }
 
-/// A truncation is forgotten once nothing is left of what it removed: rows that are shown at lower times again would
-/// tell. Other streams' rows stay.
-pub async fn forgets_truncations(rig: Rig) {
+/// A truncation is garbage-collected once no version that it removed remains. The test detects this by storing a row at an earlier time, which is then visible. Other streams' rows are unaffected.
+pub async fn garbage_collects_truncations(rig: Rig) {
     let mut rig = rig.announced().await;
     let second = |n: u64| HybridTime::from_micros(n * 1_000_000).to_u64();
     rig.copied(S1, 1, 1, &[("copied", "1")]).await;

@@ -1,8 +1,8 @@
-//! Rules of storing: once, without gaps, fenced, and refused where it cannot be.
+//! Rules for storing batches: exactly once, without gaps, with fencing and validation.
 
 use super::*;
 
-/// Tablets let whoever comes before their owner's first announcement ask again, and refuse another log.
+/// Calls before the owner's first announcement fail with a retryable error, and another transaction log is rejected.
 pub async fn binds_to_one_log(rig: Rig) {
     let early = rig.tablet().write_provisional(batch(S1, 0, vec![])).await;
     assert!(matches!(early, Err(TabletError::Indeterminate(_))), "{early:?}");
@@ -13,20 +13,20 @@ pub async fn binds_to_one_log(rig: Rig) {
     let other = rig.tablet().announce("log", ReplicaTabletId(2), Epoch(9)).await;
     assert!(matches!(other, Err(TabletError::Refused(_))), "{other:?}");
     let announced = rig.tablet().announce("log", ReplicaTabletId(1), OWNER).await.unwrap();
-    assert_eq!((announced.marks.len(), announced.heard), (0, LogPosition(0)));
+    assert_eq!((announced.watermarks.len(), announced.received), (0, LogPosition(0)));
 }
 
-/// A batch is stored once; one that does not follow is answered with what is held (rule "exactly once").
+/// A batch is stored once. One that does not follow the watermark is rejected with the stored position (rule "exactly once").
 pub async fn stores_once_and_without_gaps(rig: Rig) {
     let mut rig = rig.announced().await;
     let first = batch(S1, 0, vec![(1, vec![put(1, "a", "1")])]);
-    assert_eq!(rig.store(first.clone()).await, Stored { mark: at(1), conflicts: vec![] });
+    assert_eq!(rig.store(first.clone()).await, Stored { watermark: at(1), conflicts: vec![] });
     rig.resume().await;
     let again = rig.tablet().write_provisional(first).await;
-    assert_eq!(again, Err(TabletError::OutOfOrder { held: at(1), follows: OpId::ZERO }));
+    assert_eq!(again, Err(TabletError::OutOfOrder { stored: at(1), follows: OpId::ZERO }));
     let gap = rig.tablet().write_provisional(batch(S1, 2, vec![(3, vec![put(3, "c", "1")])])).await;
-    assert_eq!(gap, Err(TabletError::OutOfOrder { held: at(1), follows: at(2) }));
-    // What lies at or below the mark is dropped from a batch that follows it.
+    assert_eq!(gap, Err(TabletError::OutOfOrder { stored: at(1), follows: at(2) }));
+    // Writes at or before the watermark are dropped from an otherwise valid batch.
     rig.store(batch(S1, 1, vec![(1, vec![put(1, "a", "again"), put(2, "b", "1")])])).await;
     assert_eq!(rig.tablet().stats().await.unwrap().provisional_records, 2);
     rig.decide(0, vec![commit(1, 10, vec![branch(S1, 1)])]).await;
@@ -35,54 +35,54 @@ pub async fn stores_once_and_without_gaps(rig: Rig) {
     assert_eq!((announced.stored, announced.puller), (at(2), Epoch(2)));
 }
 
-/// Lower epochs of owners and pullers are refused, after a restart too (rule "fencing").
+/// Lower owner and puller epochs are rejected, even after a restart (rule "fencing").
 pub async fn fences_lower_epochs(rig: Rig) {
     let mut rig = rig.announced().await;
     rig.tablet().announce("log", ReplicaTabletId(1), Epoch(3)).await.unwrap();
     rig.restart();
     let owner = rig.tablet().write_provisional(batch(S1, 0, vec![])).await;
-    assert_eq!(owner, Err(TabletError::Fenced { held: Epoch(3) }));
-    assert_eq!(rig.tablet().apply(decisions(0, 1, vec![])).await, Err(TabletError::Fenced { held: Epoch(3) }));
+    assert_eq!(owner, Err(TabletError::Fenced { epoch: Epoch(3) }));
+    assert_eq!(rig.tablet().apply(decisions(0, 1, vec![])).await, Err(TabletError::Fenced { epoch: Epoch(3) }));
     let low = rig.tablet().announce("log", ReplicaTabletId(1), Epoch(2)).await;
-    assert_eq!(low, Err(TabletError::Fenced { held: Epoch(3) }));
+    assert_eq!(low, Err(TabletError::Fenced { epoch: Epoch(3) }));
     rig.tablet().announce_puller(S1, Epoch(3), Epoch(5)).await.unwrap();
     rig.restart();
     let low = ProvisionalBatch { owner: Epoch(3), puller: Epoch(4), ..batch(S1, 0, vec![]) };
-    assert_eq!(rig.tablet().write_provisional(low.clone()).await, Err(TabletError::Fenced { held: Epoch(5) }));
+    assert_eq!(rig.tablet().write_provisional(low.clone()).await, Err(TabletError::Fenced { epoch: Epoch(5) }));
     let other_stream = ProvisionalBatch { stream: S2, ..low };
     rig.tablet().write_provisional(other_stream).await.unwrap();
 }
 
-/// For each key, the last undecided branch of the same stream that wrote it and was not rolled back is named.
+/// For each key, the tablet reports the same stream's last undecided branch that wrote it and was not rolled back.
 pub async fn reports_conflicts(rig: Rig) {
     let rig = rig.announced().await;
     rig.store(batch(S1, 0, vec![(1, vec![put(1, "a", "1")]), (2, vec![put(2, "b", "1")])])).await;
     rig.store(batch(S2, 0, vec![(1, vec![put(1, "c", "1")])])).await;
-    let asks = |batch| ProvisionalBatch { report_conflicts: true, ..batch };
-    let stored = rig.store(asks(batch(S1, 2, vec![(3, vec![put(3, "a", "2"), put(4, "c", "2")])]))).await;
+    let with_conflicts = |batch| ProvisionalBatch { report_conflicts: true, ..batch };
+    let stored = rig.store(with_conflicts(batch(S1, 2, vec![(3, vec![put(3, "a", "2"), put(4, "c", "2")])]))).await;
     assert_eq!(stored.conflicts, [(branch(S1, 3), vec![branch(S1, 1)])]);
     rig.decide(0, vec![commit(1, 10, vec![branch(S1, 1)])]).await;
-    let stored = rig.store(asks(batch(S1, 4, vec![(5, vec![put(5, "a", "3"), put(6, "b", "3")])]))).await;
+    let stored = rig.store(with_conflicts(batch(S1, 4, vec![(5, vec![put(5, "a", "3"), put(6, "b", "3")])]))).await;
     assert_eq!(stored.conflicts, [(branch(S1, 5), vec![branch(S1, 2), branch(S1, 3)])]);
-    let stored = rig.store(asks(batch(S1, 6, vec![(7, vec![truncate(7)])]))).await;
+    let stored = rig.store(with_conflicts(batch(S1, 6, vec![(7, vec![truncate(7)])]))).await;
     assert_eq!(stored.conflicts, [(branch(S1, 7), vec![branch(S1, 2), branch(S1, 3), branch(S1, 5)])]);
-    let line = (2..=4).map(|n| (n, vec![put(n, "c", "2")])).collect();
-    let stored = rig.store(ProvisionalBatch { rolled_back: vec![at(3)], ..asks(batch(S2, 1, line)) }).await;
+    let chain = (2..=4).map(|n| (n, vec![put(n, "c", "2")])).collect();
+    let stored = rig.store(ProvisionalBatch { rolled_back: vec![at(3)], ..with_conflicts(batch(S2, 1, chain)) }).await;
     assert_eq!(stored.conflicts.last(), Some(&(branch(S2, 4), vec![branch(S2, 2)])));
 }
 
-/// What no tablet can do is refused, and changes nothing.
+/// Malformed batches are rejected and have no effect.
 pub async fn refuses_malformed_batches(rig: Rig) {
     let rig = rig.announced().await;
     let mut foreign = batch(S1, 0, vec![(1, vec![put(1, "a", "1")])]);
     foreign.branches[0].branch = branch(S2, 1);
-    let mut unended = batch(S1, 0, vec![(1, vec![put(1, "a", "1")])]);
-    unended.branches[0].writes[0].key = Key(b"a".to_vec().into());
+    let mut unterminated = batch(S1, 0, vec![(1, vec![put(1, "a", "1")])]);
+    unterminated.branches[0].writes[0].key = Key(b"a".to_vec().into());
     let mut long = batch(S1, 0, vec![(1, vec![put(1, "a", "1")])]);
     long.branches[0].writes[0].key = Key::from_columns([vec![b'x'; 1 << 16].as_slice()]);
     let mut beyond = batch(S1, 0, vec![(1, vec![put(2, "a", "1")])]);
     beyond.upto = at(1);
-    for bad in [foreign, unended, long, beyond] {
+    for bad in [foreign, unterminated, long, beyond] {
         let refused = rig.tablet().write_provisional(bad).await;
         assert!(matches!(refused, Err(TabletError::Refused(_))), "{refused:?}");
     }

@@ -1,12 +1,11 @@
-//! The process dies between any two writes to the storage: whatever is found there, doing the rest again ends in the
-//! same rows and the same records of the tablet's own WAL (traces Y2, Y3, Y4).
+//! Crash tests. Whichever two storage writes the process dies between, redoing the rest must produce the same rows and the same WAL records (traces Y2, Y3, Y4).
 
 use super::{Engine, TabletOptions, TabletWals, start};
 use crate::coordinator::TableSwitch;
 use crate::limits::{APPLY_BYTES, TABLET_WAL_BYTES};
 use crate::proto::cdc::{self, CdcRecord, cdc_record::Record, write::Operation};
 use crate::record::{
-    BranchId, Cell, Column, Epoch, HybridTime, Key, LogPosition, OpId, ReplicaTabletId, Row, Seen, SourceTabletId,
+    BranchId, Cell, Column, Epoch, HybridTime, Key, LogPosition, OpId, ReplicaTabletId, Row, XidSnapshot, SourceTabletId,
     TableId, TableSchema, TransactionId, Write, WriteOp,
 };
 use crate::tablet::change_log::{ChangeLog, ChangeLogError, ReadChanges};
@@ -22,7 +21,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A store that remembers every batch.
+/// A store that records every batch.
 #[derive(Clone, Default)]
 pub(super) struct Recorder {
     store: MemoryStore,
@@ -121,20 +120,19 @@ pub(super) fn batch(stream: SourceTabletId, term: u64, writes: Vec<Write>, adopt
         follows: if term == 1 { OpId::ZERO } else { OpId::end_of_term(term - 1) },
         upto: OpId::end_of_term(term),
         schemas: vec![schema()],
-        branches: vec![BranchWrites { branch, number: 0, writes, adopt }],
+        branches: vec![BranchWrites { branch, xid: 0, writes, adopt }],
         rolled_back: Vec::new(),
         report_conflicts: false,
     }
 }
 
-/// Large enough that a few of them fill a step.
-fn large(of: u8) -> Option<Vec<u8>> {
-    Some(vec![of; APPLY_BYTES / 3])
+/// Returns a value so large that a few of them fill a step.
+fn large(byte: u8) -> Option<Vec<u8>> {
+    Some(vec![byte; APPLY_BYTES / 3])
 }
 
-/// What the sources send: a small transaction; a large one over two streams that moves a row between them, changes a key
-/// and leaves cells unchanged; a chunked one that truncates in its middle.
-async fn provide(tablet: &dyn TabletLeader) {
+/// Stores three transactions: a small one; a large one on two streams that moves a row between them, changes a key and leaves cells unchanged; and a chunked one with a truncation in the middle.
+async fn store_transactions(tablet: &dyn TabletLeader) {
     let first = writes(1, vec![("a", op("a", large(b'a'), None)), ("b", op("b", Some(b"1".into()), None))]);
     tablet.write_provisional(batch(S1, 1, first, None)).await.unwrap();
     let moved = vec![
@@ -176,7 +174,7 @@ async fn provide(tablet: &dyn TabletLeader) {
     tablet.write_provisional(batch(S1, 3, vec![], Some(adopt))).await.unwrap();
 }
 
-/// The log's decisions above a position.
+/// Applies the decisions after `follows`.
 async fn decide(tablet: &dyn TabletLeader, follows: LogPosition) -> Result<(), TabletError> {
     let commit = |position: u64, branches: &[(SourceTabletId, u64)]| {
         let branch = |&(stream, term): &_| BranchId { stream, opened: OpId::new(term, 0) };
@@ -222,7 +220,7 @@ fn changes(after: OpId, acknowledged: Option<OpId>) -> ReadChanges {
     }
 }
 
-/// The WAL's records without Schema records, which may come again.
+/// Returns the WAL's records, except Schema records, which may be repeated.
 async fn wal<S: Store>(tablet: &Engine<S>) -> Vec<Record> {
     let wals = TabletWals::new(vec![tablet.clone()]);
     let (mut after, mut records, mut index) = (OpId::ZERO, Vec::new(), 0);
@@ -252,18 +250,17 @@ fn kinds(records: &[Record]) -> String {
 }
 
 #[tokio::test]
-async fn doing_the_rest_again_ends_in_the_same() {
+async fn redo_after_any_crash_gives_the_same_result() {
     let recorder = Recorder::default();
     let tablet = running(recorder.clone());
     tablet.announce("log", ReplicaTabletId(1), Epoch(1)).await.unwrap();
-    provide(&tablet).await;
-    let provided = recorder.batches.lock().len();
+    store_transactions(&tablet).await;
+    let setup_batches = recorder.batches.lock().len();
     decide(&tablet, LogPosition(0)).await.unwrap();
     let (rows, records) = (history(&tablet).await, wal(&tablet).await);
     let names: Vec<_> = rows.iter().filter(|row| row.row.is_some()).map(|row| row.key.columns().unwrap()).collect();
     assert_eq!(names.len(), 11, "{names:?}");
-    // Neither is sent what its own transaction truncated, nor the delete that another stream's write beats. The
-    // truncation leaves the other stream's row, so it is five deletes.
+    // The WAL omits both writes that their own transaction truncated and the delete that another stream's put overrides. The truncation spares the other stream's row, so it is written as five deletes.
     assert_eq!(kinds(&records), "wwacwwwwwwwwwacwwwwwwwwacs");
     let deleted = |record: &Record| match record {
         Record::Write(cdc::Write { key, operation: Some(Operation::Delete(_)), .. }) => Some(key[0].clone()),
@@ -273,8 +270,8 @@ async fn doing_the_rest_again_ends_in_the_same() {
     assert_eq!(deleted, ["z", "m", "c", "b", "a"]);
 
     let batches = recorder.batches.lock().clone();
-    assert!(batches.len() > provided + 6, "the transactions take several steps: {}", batches.len() - provided);
-    for crash in provided..=batches.len() {
+    assert!(batches.len() > setup_batches + 6, "the transactions take several steps: {}", batches.len() - setup_batches);
+    for crash in setup_batches..=batches.len() {
         let store = MemoryStore::default();
         batches[..crash].iter().for_each(|batch| store.write(batch.clone()).unwrap());
         let tablet = running(store);
@@ -288,9 +285,9 @@ async fn doing_the_rest_again_ends_in_the_same() {
     }
 }
 
-/// With a common clock an older transaction may be applied after one that empties a table.
+/// With a common clock, an older transaction may be applied after one that truncates the table.
 #[tokio::test]
-async fn a_truncation_is_carried_on_as_it_counts_for_older_rows_that_come_later() {
+async fn the_wal_applies_a_truncation_to_older_rows_that_arrive_later() {
     let tablet = running(MemoryStore::default());
     tablet.announce("log", ReplicaTabletId(1), Epoch(1)).await.unwrap();
     let row = |name| writes(1, vec![(name, op(name, Some(b"1".into()), None))]);
@@ -313,23 +310,22 @@ async fn a_truncation_is_carried_on_as_it_counts_for_older_rows_that_come_later(
         .apply(ApplyBatch { owner, follows, through, safe, one_writer: false, awaited: Vec::new(), work })
         .await
         .unwrap();
-    let said = wal(&tablet).await.into_iter().filter_map(|record| match record {
+    let wal_writes = wal(&tablet).await.into_iter().filter_map(|record| match record {
         Record::Write(cdc::Write { key, operation, .. }) => {
             let key = key.first().map_or("", |key| std::str::from_utf8(key).unwrap()).to_owned();
             Some((key, matches!(operation, Some(Operation::Put(_)))))
         }
         _ => None,
     });
-    // Whoever reads it knows one stream only: the table is not emptied, or the other stream's row would go. What was written
-    // before the truncation and came after it is there until then.
+    // A WAL reader sees a single stream, so a Truncate record would remove the other stream's row as well. A row that was written before the truncation but applied after it exists until the truncation's time.
     let expected = [("a", true), ("a", false), ("b", true), ("b", false), ("c", true)];
     let expected = expected.map(|(key, put)| (key.to_owned(), put));
-    assert_eq!(said.collect::<Vec<_>>(), expected);
+    assert_eq!(wal_writes.collect::<Vec<_>>(), expected);
 }
 
-/// A row takes another key, its old key is used again, and another row is filled after that: each of these is looked up.
+/// A row changes its key, the old key is reused, and then another row is filled. Each of these needs a lookup.
 #[tokio::test]
-async fn a_small_transaction_done_again_takes_nothing_from_what_it_wrote_later() {
+async fn a_redone_transaction_does_not_fill_from_its_later_writes() {
     let recorder = Recorder::default();
     let small = |text: &str| Some(text.as_bytes().to_vec());
     let before = writes(1, vec![("a", op("a", small("old"), None)), ("x", op("x", small("x"), None))]);
@@ -357,57 +353,56 @@ async fn a_small_transaction_done_again_takes_nothing_from_what_it_wrote_later()
     tablet.announce("log", ReplicaTabletId(1), Epoch(1)).await.unwrap();
     tablet.write_provisional(batch(S1, 1, before, None)).await.unwrap();
     tablet.write_provisional(batch(S1, 2, writes(2, moves), None)).await.unwrap();
-    let provided = recorder.batches.lock().len();
+    let setup_batches = recorder.batches.lock().len();
     decide(&tablet, LogPosition(0)).await;
     let rows = history(&tablet).await;
     let batches = recorder.batches.lock().clone();
-    for crash in provided..=batches.len() {
+    for crash in setup_batches..=batches.len() {
         let store = MemoryStore::default();
         batches[..crash].iter().for_each(|batch| store.write(batch.clone()).unwrap());
         let tablet = running(store);
         let announced = tablet.announce("log", ReplicaTabletId(1), Epoch(1)).await.unwrap();
-        if announced.heard < LogPosition(3) {
-            decide(&tablet, announced.heard).await;
+        if announced.received < LogPosition(3) {
+            decide(&tablet, announced.received).await;
         }
         assert_eq!(history(&tablet).await, rows, "after {crash} of {} writes", batches.len());
     }
 }
 
-/// A copy that begins again forgets what waited for the one before it, also where the same step noted it.
+/// A restarted copy discards what was pending for the previous attempt, even if the same step recorded it.
 #[tokio::test]
-async fn a_copy_that_begins_again_leaves_nothing_of_the_one_before() {
+async fn a_restarted_copy_leaves_nothing_of_the_previous_attempt() {
     let store = MemoryStore::default();
     let tablet = running(store.clone());
     tablet.announce("log", ReplicaTabletId(1), Epoch(1)).await.unwrap();
     tablet.write_provisional(batch(S1, 1, writes(1, vec![("a", WriteOp::Delete)]), None)).await.unwrap();
-    let begun = |position, base| {
-        let switch = TableSwitch::Begun { base: HybridTime::from_u64(base) };
+    let start_copy = |position, base| {
+        let switch = TableSwitch::Started { base: HybridTime::from_u64(base) };
         Decided { position: LogPosition(position), work: Work::TableSwitch { stream: S2, table: TABLE, switch } }
     };
     let (transaction, time) = (TransactionId(2), HybridTime::from_u64(20));
     let branches = vec![BranchId { stream: S1, opened: OpId::new(1, 0) }];
     let deletes = Work::Commit { transaction, time, branches, tablets: vec![ReplicaTabletId(1)] };
-    let work = vec![begun(1, 10), Decided { position: LogPosition(2), work: deletes }, begun(3, 30)];
+    let work = vec![start_copy(1, 10), Decided { position: LogPosition(2), work: deletes }, start_copy(3, 30)];
     let (owner, follows, through, safe) = (Epoch(1), LogPosition(0), LogPosition(3), None);
     tablet
         .apply(ApplyBatch { owner, follows, through, safe, one_writer: true, awaited: Vec::new(), work })
         .await
         .unwrap();
-    let (from, below) = KeyKind::Beside.all();
+    let (from, below) = KeyKind::PendingReinsert.bounds();
     assert_eq!(store.scan(Space::Undecided, &from, &below).count(), 0);
 }
 
-/// A row moved to the second stream's server before its copy was taken. The first one's delete is applied beside that copy, which
-/// may still bring the row, and keeps a note of it.
+/// A row moved to the second stream's server before that stream's copy was taken. The first stream's delete is applied during the copy, which may still deliver the row, so it records a pending reinsert.
 #[tokio::test]
-async fn a_row_that_moved_here_stays_when_the_beginning_of_its_copy_is_told_again() {
+async fn a_moved_row_survives_a_resent_copy_start() {
     let recorder = Recorder::default();
     let tablet = running(recorder.clone());
     tablet.announce("log", ReplicaTabletId(1), Epoch(1)).await.unwrap();
     tablet.write_provisional(batch(S1, 1, writes(1, vec![("k", WriteOp::Delete)]), None)).await.unwrap();
     let filler = ["w", "x", "y", "z"].map(|name| (name, op(name, large(b'x'), None)));
     tablet.write_provisional(batch(S1, 2, writes(2, filler.into()), None)).await.unwrap();
-    let provided = recorder.batches.lock().len();
+    let setup_batches = recorder.batches.lock().len();
     let time = HybridTime::from_u64;
     let switch = |position, switch| {
         let work = Work::TableSwitch { stream: S2, table: TABLE, switch };
@@ -427,23 +422,23 @@ async fn a_row_that_moved_here_stays_when_the_beginning_of_its_copy_is_told_agai
             .await
             .unwrap();
     };
-    let begins = || {
-        let (hidden, begun) = (TableSwitch::Hidden { time: time(10) }, TableSwitch::Begun { base: time(20) });
-        vec![switch(1, hidden), switch(2, begun), commit(3, 1), commit(4, 2)]
+    let start_work = || {
+        let (hidden, started) = (TableSwitch::Hidden { time: time(10) }, TableSwitch::Started { base: time(20) });
+        vec![switch(1, hidden), switch(2, started), commit(3, 1), commit(4, 2)]
     };
-    apply(&tablet, LogPosition(0), begins()).await;
+    apply(&tablet, LogPosition(0), start_work()).await;
     let batches = recorder.batches.lock().clone();
-    assert!(batches.len() > provided + 4, "it takes several steps");
-    for crash in provided..=batches.len() {
+    assert!(batches.len() > setup_batches + 4, "it takes several steps");
+    for crash in setup_batches..=batches.len() {
         let store = MemoryStore::default();
         batches[..crash].iter().for_each(|batch| store.write(batch.clone()).unwrap());
         let tablet = running(store);
-        let heard = tablet.announce("log", ReplicaTabletId(1), Epoch(1)).await.unwrap().heard;
-        if heard < LogPosition(4) {
-            apply(&tablet, heard, begins()).await;
+        let received = tablet.announce("log", ReplicaTabletId(1), Epoch(1)).await.unwrap().received;
+        if received < LogPosition(4) {
+            apply(&tablet, received, start_work()).await;
         }
         let row = Row { schema_version: 1, cells: ["k", "new"].map(|text| Cell::Text(text.into())).into() };
-        let (owner, base, seen, schema, rows) = (Epoch(1), time(20), Seen::default(), schema(), vec![(key("k"), row)]);
+        let (owner, base, seen, schema, rows) = (Epoch(1), time(20), XidSnapshot::default(), schema(), vec![(key("k"), row)]);
         let copy = CopyBatch {
             stream: S2,
             owner,
@@ -456,7 +451,7 @@ async fn a_row_that_moved_here_stays_when_the_beginning_of_its_copy_is_told_agai
             rows,
         };
         tablet.copy_rows(copy).await.unwrap();
-        apply(&tablet, LogPosition(4), vec![switch(5, TableSwitch::Shown { base, time: time(50) })]).await;
+        apply(&tablet, LogPosition(4), vec![switch(5, TableSwitch::Visible { base, time: time(50) })]).await;
         let at = ReadPoint { position: LogPosition(5), time: HybridTime::MAX };
         let (key, after) = (Some(key("k")), None);
         let request = ReadRequest { table: TABLE, at, key, after, history: false, max_bytes: 1 << 20 };
@@ -464,14 +459,14 @@ async fn a_row_that_moved_here_stays_when_the_beginning_of_its_copy_is_told_agai
     }
 }
 
-/// Copies that were cut off before the tablet heard of them leave nothing once a later one is shown.
+/// Copies that were interrupted before the tablet received their start leave nothing behind once a later copy becomes visible.
 #[tokio::test]
-async fn what_abandoned_copies_saw_goes_when_one_is_shown() {
+async fn snapshots_of_abandoned_copies_are_deleted_at_the_switch() {
     let store = MemoryStore::default();
     let tablet = running(store.clone());
     tablet.announce("log", ReplicaTabletId(1), Epoch(1)).await.unwrap();
     for (base, last) in [(10, false), (20, false), (30, true)] {
-        let (base, seen) = (HybridTime::from_u64(base), Seen::default());
+        let (base, seen) = (HybridTime::from_u64(base), XidSnapshot::default());
         let row = Row { schema_version: 1, cells: vec![Cell::Null, Cell::Null] };
         let (owner, schema, rows) = (Epoch(1), schema(), vec![(key("a"), row)]);
         tablet
@@ -494,13 +489,13 @@ async fn what_abandoned_copies_saw_goes_when_one_is_shown() {
         Decided { position: LogPosition(position), work }
     };
     let (base, time) = (HybridTime::from_u64(30), HybridTime::from_u64(40));
-    let work = vec![switch(1, TableSwitch::Begun { base }), switch(2, TableSwitch::Shown { base, time })];
+    let work = vec![switch(1, TableSwitch::Started { base }), switch(2, TableSwitch::Visible { base, time })];
     let (owner, follows, through, safe) = (Epoch(1), LogPosition(0), LogPosition(2), None);
     tablet
         .apply(ApplyBatch { owner, follows, through, safe, one_writer: true, awaited: Vec::new(), work })
         .await
         .unwrap();
-    let (from, below) = KeyKind::Seen.all();
+    let (from, below) = KeyKind::CopySnapshot.bounds();
     assert_eq!(store.scan(Space::Undecided, &from, &below).count(), 1);
 }
 
@@ -521,9 +516,9 @@ async fn commit(tablet: &dyn TabletLeader, numbers: std::ops::RangeInclusive<u64
     tablet.apply(decided).await.unwrap();
 }
 
-/// Somebody is noted who never comes back, so that the WAL is as large as it may be.
+/// One registered reader never returns, so the WAL grows to its size limit.
 #[tokio::test]
-async fn a_full_wal_goes_on_for_readers_that_are_nearly_up_to_date() {
+async fn a_full_wal_still_serves_nearly_current_readers() {
     let tablet = running_with(MemoryStore::default(), TabletOptions { wal_bytes: 16 << 10, ..OPTIONS });
     tablet.announce("log", ReplicaTabletId(1), Epoch(1)).await.unwrap();
     let wals = TabletWals::new(vec![tablet.clone()]);
@@ -537,11 +532,11 @@ async fn a_full_wal_goes_on_for_readers_that_are_nearly_up_to_date() {
     let next = wals.read(changes(upto, Some(upto))).await.unwrap();
     assert!(next.upto > upto, "{next:?}");
     let late = wals.read(changes(OpId::ZERO, None)).await;
-    assert!(matches!(late, Err(ChangeLogError::Gone { .. })), "{late:?}");
+    assert!(matches!(late, Err(ChangeLogError::Trimmed { .. })), "{late:?}");
 }
 
 #[tokio::test]
-async fn the_wal_is_kept_for_its_readers() {
+async fn the_wal_is_retained_for_its_readers() {
     let tablet = running(MemoryStore::default());
     tablet.announce("log", ReplicaTabletId(1), Epoch(1)).await.unwrap();
     let wals = TabletWals::new(vec![tablet.clone()]);
@@ -552,15 +547,15 @@ async fn the_wal_is_kept_for_its_readers() {
         commit(&tablet, n..=n, 1).await;
         upto = wals.read(changes(upto, Some(upto))).await.unwrap().upto;
     }
-    let gone = wals.read(ReadChanges { reader: "late".into(), ..changes(OpId::ZERO, None) }).await;
-    assert!(matches!(gone, Err(ChangeLogError::Gone { .. })), "{gone:?}");
+    let trimmed = wals.read(ReadChanges { reader: "late".into(), ..changes(OpId::ZERO, None) }).await;
+    assert!(matches!(trimmed, Err(ChangeLogError::Trimmed { .. })), "{trimmed:?}");
     let ahead = wals.read(changes(OpId::new(1, 1_000), None)).await;
-    assert!(matches!(ahead, Err(ChangeLogError::Gone { .. })), "{ahead:?}");
+    assert!(matches!(ahead, Err(ChangeLogError::Trimmed { .. })), "{ahead:?}");
     let unknown = wals.read(ReadChanges { tablet: "r2".into(), ..changes(OpId::ZERO, None) }).await;
     assert_eq!(unknown, Err(ChangeLogError::NotFound("r2".into())));
-    let mut unshaped = batch(S1, 21, writes(21, vec![("a", op("a", Some(b"1".into()), None))]), None);
-    unshaped.schemas.clear();
-    unshaped.branches[0].writes[0].table = TableId(2);
-    let refused = tablet.write_provisional(unshaped).await;
+    let mut without_schema = batch(S1, 21, writes(21, vec![("a", op("a", Some(b"1".into()), None))]), None);
+    without_schema.schemas.clear();
+    without_schema.branches[0].writes[0].table = TableId(2);
+    let refused = tablet.write_provisional(without_schema).await;
     assert!(matches!(refused, Err(TabletError::Refused(_))), "{refused:?}");
 }

@@ -1,8 +1,8 @@
-//! A tablet as others hold it.
+//! The handle through which other code calls a tablet.
 
 use super::parts::shared::Shared;
 use super::state::TabletState;
-use super::worker::{AnswerWhen, Queue};
+use super::worker::{ReplyWhen, Queue};
 use crate::limits::READ_WAIT_MS;
 use crate::planted::{Bug, planted};
 use crate::record::LogPosition;
@@ -11,7 +11,7 @@ use crate::tablet::{Result, TabletError};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A tablet in this process. A clone is the same tablet.
+/// A handle to a tablet in this process. Clones refer to the same tablet.
 pub struct Engine<S: Store> {
     pub(super) tablet: usize,
     pub(super) queue: Queue<S>,
@@ -25,28 +25,28 @@ impl<S: Store> Clone for Engine<S> {
 }
 
 impl<S: Store> Engine<S> {
-    /// Waits until the tablet's storage fails, and says how: the process that holds it must end then (rule "failed barrier").
+    /// Waits until the tablet's storage fails, and returns the cause. The process must then exit (rule "failed barrier").
     pub async fn failed(&self) -> String {
         self.queue.failed().await
     }
 
-    /// Waits until the tablet has heard the log up to here.
-    pub(super) async fn hear(&self, wanted: LogPosition) -> Result {
-        if *self.shared.heard.borrow() >= wanted || planted(Bug::ReadDoesNotWait) {
+    /// Waits until the tablet has received the transaction log up to `position`.
+    pub(super) async fn wait_until_received(&self, position: LogPosition) -> Result {
+        if *self.shared.received.borrow() >= position || planted(Bug::ReadDoesNotWait) {
             return Ok(());
         }
-        let mut heard = self.shared.heard.subscribe();
-        let wait = tokio::time::timeout(Duration::from_millis(READ_WAIT_MS), heard.wait_for(|heard| *heard >= wanted));
+        let mut received = self.shared.received.subscribe();
+        let wait = tokio::time::timeout(Duration::from_millis(READ_WAIT_MS), received.wait_for(|heard| *heard >= position));
         wait.await.map(drop).map_err(|_| {
-            let heard = *self.shared.heard.borrow();
+            let received = *self.shared.received.borrow();
             TabletError::Indeterminate(
-                format!("it has heard the log up to {heard} and waited {READ_WAIT_MS} ms for {wanted}").into(),
+                format!("it has heard the log up to {received} and waited {READ_WAIT_MS} ms for {position}").into(),
             )
         })
     }
 
-    /// Reads beside the worker.
-    pub(super) async fn read_beside<T: Send + 'static>(
+    /// Runs a read on a reader thread, concurrently with the write worker.
+    pub(super) async fn read_on_reader<T: Send + 'static>(
         &self,
         is_scan: bool,
         read: impl FnOnce(&Shared<S>) -> Result<T> + Send + 'static,
@@ -58,9 +58,9 @@ impl<S: Store> Engine<S> {
 
     pub(super) async fn call<T: Send + 'static>(
         &self,
-        answered: AnswerWhen,
+        reply_when: ReplyWhen,
         call: impl FnOnce(&mut TabletState<S>) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        self.queue.call(self.tablet, answered, call).await
+        self.queue.call(self.tablet, reply_when, call).await
     }
 }

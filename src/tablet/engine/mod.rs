@@ -1,21 +1,16 @@
-//! The rules of a tablet, written once over any [`Store`].
+//! The rules of a tablet, implemented once for any [`Store`].
 //!
-//! For each branch, batch and tablet one **provisional record** holds the writes until the transaction is decided. It is stored in
-//! the same atomic batch as the stream's mark, so a batch is stored once or not at all (rule "exactly once"), and mostly in one
-//! value with those of other branches (`runs`). Applying a decision turns records into versions and deletes them in the same atomic
-//! batch; a huge transaction takes several, and its records go with the last one, so whatever a crash interrupts is done again
-//! whole. Versions of a transaction that is applied in part are seen by nobody, because their position lies above what the
-//! tablet has heard.
+//! One **provisional record** per branch, batch and tablet stores the writes until the transaction is decided. It is written in the same atomic batch as the stream's watermark, so a batch is stored once or not at all (rule "exactly once"), and it usually shares a value with the records of other branches (`runs`). Applying a decision turns records into versions and deletes them in the same atomic batch. A very large transaction takes several batches, and its records are deleted in the last one, so a transaction that a crash interrupts is redone completely. The versions of a partially applied transaction are invisible, because their position is after the one that the tablet has received.
 //!
-//! What is to be written gathers in a `Step`, and is true in memory once it is stored. Each line uses only those above it:
+//! Pending changes accumulate in a `Step`, and the in-memory state is updated once the step is stored. Each layer uses only those above it:
 //!
 //! | what | where |
 //! |---|---|
-//! | the parts of what a tablet knows | `parts/` |
-//! | all of them, and how they are found again | `state` |
+//! | the components of a tablet's state | `parts/` |
+//! | the complete state, and its recovery | `state` |
 //! | storing, applying, copying | `operations/` |
-//! | threads; work while idle; the change stream | `worker`, `handle`; `tidy`; `changes` |
-//! | for PostgreSQL replicas alone: decided records wait here until the server has them | `staging` |
+//! | threads; background maintenance; the change stream | `worker`, `handle`; `maintenance`; `changes` |
+//! | PostgreSQL replicas only: staging decided records until the server has them | `staging` |
 
 mod changes;
 #[cfg(test)]
@@ -27,7 +22,7 @@ mod parts;
 mod removal_tests;
 mod staging;
 mod state;
-mod tidy;
+mod maintenance;
 mod worker;
 
 pub use changes::TabletWals;
@@ -41,7 +36,7 @@ use super::change_log::ChangeLog;
 use super::store::Store;
 use super::{
     Announced, Applied, ApplyBatch, ChunkBatch, CopyBatch, DropChunks, FillRequest, LocalRead, LocalRows, LogBinding,
-    ProvisionalBatch, ReadPage, ReadRequest, Result, Stored, StreamMark, TabletLeader, TabletStats, TrimStep, Trimmed,
+    ProvisionalBatch, ReadPage, ReadRequest, Result, Stored, StreamWatermark, TabletLeader, TabletStats, TrimStep, Trimmed,
 };
 use crate::planted::{Bug, planted};
 use crate::record::{Epoch, LocalBatch, LogPosition, PackedRows, ReplicaTabletId, Row, SourceTabletId};
@@ -50,13 +45,12 @@ use bytes::Bytes;
 use parts::{load, local_read, read};
 use state::TabletState;
 use std::sync::Arc;
-use worker::{AnswerWhen, Queue};
+use worker::{ReplyWhen, Queue};
 
-/// Opens the tablets of one storage, with its workers: `stores` are their names and parts of it, and one
-/// [`Store::sync`] makes all of them durable.
+/// Opens the tablets that share one storage, and returns them with its workers. `stores` has each tablet's name and store. One [`Store::sync`] must make all of them durable.
 ///
 /// # Errors
-/// [`super::TabletError::Poisoned`] when what is stored cannot be read.
+/// [`super::TabletError::Poisoned`] if the stored data cannot be read.
 pub fn start<S: Store>(stores: Vec<(String, S)>, options: TabletOptions) -> Result<(Vec<Engine<S>>, Vec<Worker>)> {
     let mut states = Vec::with_capacity(stores.len());
     let mut name = String::from("tablet");
@@ -78,73 +72,73 @@ pub fn start<S: Store>(stores: Vec<(String, S)>, options: TabletOptions) -> Resu
 impl<S: Store> TabletLeader for Engine<S> {
     async fn announce(&self, log_id: &str, tablet: ReplicaTabletId, owner: Epoch) -> Result<Announced> {
         let log_id = log_id.to_owned();
-        self.call(AnswerWhen::Durable, move |state| state.announce(log_id, tablet, owner)).await
+        self.call(ReplyWhen::Durable, move |state| state.announce(log_id, tablet, owner)).await
     }
 
-    async fn announce_puller(&self, stream: SourceTabletId, owner: Epoch, puller: Epoch) -> Result<StreamMark> {
-        self.call(AnswerWhen::Durable, move |state| state.announce_puller(stream, owner, puller)).await
+    async fn announce_puller(&self, stream: SourceTabletId, owner: Epoch, puller: Epoch) -> Result<StreamWatermark> {
+        self.call(ReplyWhen::Durable, move |state| state.announce_puller(stream, owner, puller)).await
     }
 
     async fn write_provisional(&self, batch: ProvisionalBatch) -> Result<Stored> {
-        let answered = if planted(Bug::StoredBeforeBarrier) { AnswerWhen::Now } else { AnswerWhen::Durable };
-        self.call(answered, move |state| state.write_provisional(batch)).await
+        let reply_when = if planted(Bug::StoredBeforeBarrier) { ReplyWhen::Now } else { ReplyWhen::Durable };
+        self.call(reply_when, move |state| state.write_provisional(batch)).await
     }
 
     async fn stage_chunk(&self, chunk: ChunkBatch) -> Result {
-        self.call(AnswerWhen::Now, move |state| state.stage_chunk(chunk)).await
+        self.call(ReplyWhen::Now, move |state| state.stage_chunk(chunk)).await
     }
 
     async fn drop_chunks(&self, drop: DropChunks) -> Result {
-        self.call(AnswerWhen::Now, move |state| state.drop_chunks(drop)).await
+        self.call(ReplyWhen::Now, move |state| state.drop_chunks(drop)).await
     }
 
     async fn fill(&self, request: FillRequest) -> Result<Row> {
-        self.call(AnswerWhen::Now, move |state| state.fill_moved_row(request)).await
+        self.call(ReplyWhen::Now, move |state| state.fill_moved_row(request)).await
     }
 
     async fn copy_rows(&self, mut batch: CopyBatch) -> Result {
-        // Encoded and freed by whoever read them, beside the worker.
+        // The rows are encoded and freed on the calling task, not on the worker.
         let rows = load::EncodedRows::of(&mut batch)?;
-        let answered = if batch.last || batch.follows.is_none() { AnswerWhen::Durable } else { AnswerWhen::Now };
-        self.call(answered, move |state| state.copy_rows(&batch, rows)).await
+        let reply_when = if batch.last || batch.follows.is_none() { ReplyWhen::Durable } else { ReplyWhen::Now };
+        self.call(reply_when, move |state| state.copy_rows(&batch, rows)).await
     }
 
     async fn apply(&self, batch: ApplyBatch) -> Result<Applied> {
-        self.call(AnswerWhen::Now, move |state| state.apply(batch)).await
+        self.call(ReplyWhen::Now, move |state| state.apply(batch)).await
     }
 
     async fn read(&self, request: ReadRequest) -> Result<ReadPage> {
-        self.hear(request.at.position).await?;
-        self.read_beside(request.key.is_none(), move |shared| read::page(shared, &request, None)).await
+        self.wait_until_received(request.at.position).await?;
+        self.read_on_reader(request.key.is_none(), move |shared| read::page(shared, &request, None)).await
     }
 
     async fn read_packed(&self, request: ReadRequest) -> Result<PackedRows> {
-        self.hear(request.at.position).await?;
+        self.wait_until_received(request.at.position).await?;
         if let Some(page) = read::cached(&self.shared, &request) {
             return self.queue.check().map(|()| page);
         }
-        self.read_beside(request.key.is_none(), move |shared| read::packed(shared, &request)).await
+        self.read_on_reader(request.key.is_none(), move |shared| read::packed(shared, &request)).await
     }
 
     async fn store_local(&self, batch: LocalBatch) -> Result {
         let is_last = batch.last && !planted(Bug::LocalStoredBeforeBarrier);
-        self.call(if is_last { AnswerWhen::Durable } else { AnswerWhen::Now }, move |state| state.store_local(batch))
+        self.call(if is_last { ReplyWhen::Durable } else { ReplyWhen::Now }, move |state| state.store_local(batch))
             .await
     }
 
     async fn read_local(&self, request: LocalRead) -> Result<PackedRows> {
         let position = if planted(Bug::LocalReadDoesNotWait) { LogPosition(0) } else { request.at.position };
-        self.hear(position).await?;
+        self.wait_until_received(position).await?;
         if let Some(page) = local_read::cached(&self.shared, &request) {
             return self.queue.check().map(|()| page);
         }
         let is_scan = matches!(request.rows, LocalRows::Range { .. });
-        self.read_beside(is_scan, move |shared| local_read::read(shared, &request)).await
+        self.read_on_reader(is_scan, move |shared| local_read::read(shared, &request)).await
     }
 
     async fn trim_local(&self, step: TrimStep) -> Result<(Trimmed, Option<Bytes>)> {
-        self.hear(step.heard).await?;
-        self.call(AnswerWhen::Now, move |state| state.trim_local(&step.from)).await
+        self.wait_until_received(step.wait_for).await?;
+        self.call(ReplyWhen::Now, move |state| state.trim_local(&step.from)).await
     }
 
     fn change_log(&self) -> Option<Arc<dyn ChangeLog>> {
@@ -152,22 +146,22 @@ impl<S: Store> TabletLeader for Engine<S> {
     }
 
     async fn sync(&self) -> Result<Applied> {
-        let heard = |state: &mut TabletState<S>| {
-            let heard = state.applied().heard;
-            Ok(Applied { heard, applied: heard })
+        let current = |state: &mut TabletState<S>| {
+            let received = state.applied().received;
+            Ok(Applied { received, applied: received })
         };
-        self.call(AnswerWhen::Durable, heard).await
+        self.call(ReplyWhen::Durable, current).await
     }
 
     async fn binding(&self) -> Result<Option<LogBinding>> {
-        self.call(AnswerWhen::Now, |state| Ok(state.fencing.log_binding(state.applied().heard))).await
+        self.call(ReplyWhen::Now, |state| Ok(state.fencing.log_binding(state.applied().received))).await
     }
 
     async fn stats(&self) -> Result<TabletStats> {
-        self.call(AnswerWhen::Now, |state| Ok(state.stats())).await
+        self.call(ReplyWhen::Now, |state| Ok(state.stats())).await
     }
 
-    async fn work_ahead(&self) {
-        self.tidy_up().await;
+    async fn run_background_work(&self) {
+        self.run_maintenance().await;
     }
 }

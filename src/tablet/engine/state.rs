@@ -1,16 +1,16 @@
-//! What a tablet knows in memory, and how it is found again on disk.
+//! A tablet's in-memory state, and its recovery from disk.
 
 use super::operations::local::PartlyApplied;
 use super::parts::abandoned_copies::AbandonedCopies;
 use super::parts::branches::Branches;
 use super::parts::chunks::StagedChunks;
-use super::parts::collect::{Collection, Collector};
+use super::parts::gc::{GcState, GarbageCollector};
 use super::parts::conflicts::Conflicts;
 use super::parts::copies::Copies;
 use super::parts::fencing::Fencing;
 use super::parts::histories::Histories;
 use super::parts::load::CopyLoader;
-use super::parts::local_collect::LocalCollection;
+use super::parts::local_gc::LocalGcState;
 use super::parts::lookup::Lookup;
 use super::parts::removals::Removals;
 use super::parts::row_cache::RowCache;
@@ -18,45 +18,44 @@ use super::parts::runs::RunBuilder;
 use super::parts::schemas::Schemas;
 use super::parts::shared::Shared;
 use super::parts::step::Step;
-use super::parts::wal::OwnWal;
-use super::parts::watched::Watched;
+use super::parts::wal::TabletWal;
+use super::parts::watched::WatchedStore;
 use super::parts::writers::Writers;
 use crate::coordinator::Applied;
-use crate::limits::{HISTORY_KEPT, READ_CACHE_BYTES, TABLET_WAL_BYTES};
+use crate::limits::{HISTORY_RETENTION, READ_CACHE_BYTES, TABLET_WAL_BYTES};
 use crate::planted::{Bug, planted};
 use crate::record::{Epoch, HybridTime, LogPosition, ReplicaTabletId, SourceTabletId};
-use crate::tablet::format::{AppliedThrough, Mark, decode, encode};
+use crate::tablet::format::{AppliedThrough, Watermark, decode, encode};
 use crate::tablet::keys::{self, KeyKind};
 use crate::tablet::store::{Read, Space, Store};
-use crate::tablet::{Announced, Result, StreamMark, TabletStats};
+use crate::tablet::{Announced, Result, StreamWatermark, TabletStats};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// One in so many bytes of [`TabletOptions::read_cache`] is for single rows, the others are for pages.
-const ROW_CACHE_PART: usize = 3;
+/// The row cache gets [`TabletOptions::read_cache`] divided by this. The page cache gets the rest.
+const ROW_CACHE_DIVISOR: usize = 3;
 
-/// How a tablet keeps what it keeps.
+/// A tablet's retention and cache settings.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TabletOptions {
-    /// How long old versions are kept, counted back from safe time: reads at older times are refused. `None` keeps them
-    /// for ever.
+    /// How long old versions are retained, counted back from the safe time. Reads at older times are rejected. `None` retains them forever.
     pub keep_age: Option<Duration>,
-    /// How many versions of a key are kept in any case.
+    /// The minimum number of versions retained per key.
     pub keep_versions: usize,
-    /// Whether the tablet always keeps a WAL of its own, to be a source ([`super::TabletWals`]). Else it does while it has readers.
+    /// Whether the tablet always writes a WAL, so that it can be a source ([`super::TabletWals`]). Otherwise it does so only while it has readers.
     pub wal: bool,
-    /// Bytes of that WAL's records that are kept at most, for readers that lag; one that needs more must copy again.
+    /// The maximum bytes of WAL records retained for lagging readers. A reader that needs more must take a new copy.
     pub wal_bytes: u64,
-    /// What that WAL's history is called from this start on: a number that no start had before.
+    /// The ID of the WAL history that begins at this startup. It must differ from those of all earlier startups.
     pub history: Option<u64>,
-    /// Bytes of rows that the tablets of one storage keep in memory for readers.
+    /// The total read cache size, in bytes, for the tablets of one storage.
     pub read_cache: u64,
 }
 
 impl Default for TabletOptions {
     fn default() -> Self {
         Self {
-            keep_age: Some(HISTORY_KEPT),
+            keep_age: Some(HISTORY_RETENTION),
             keep_versions: 1,
             wal: false,
             wal_bytes: TABLET_WAL_BYTES,
@@ -66,80 +65,79 @@ impl Default for TabletOptions {
     }
 }
 
-/// One tablet, as its worker holds it.
+/// The state of one tablet, owned by its write worker.
 pub(super) struct TabletState<S> {
-    pub(super) store: Watched<S>,
+    pub(super) store: WatchedStore<S>,
     pub(super) shared: Arc<Shared<S>>,
     pub(super) options: TabletOptions,
     pub(super) fencing: Fencing,
-    pub(super) heard: AppliedThrough,
-    /// What was heard when the last barrier passed.
+    pub(super) received: AppliedThrough,
+    /// The received position as of the last successful sync.
     applied: LogPosition,
     pub(super) schemas: Schemas,
     pub(super) branches: Branches,
     pub(super) chunks: StagedChunks,
     pub(super) copies: Copies,
     pub(super) abandoned: AbandonedCopies,
-    /// Rows of copies that are not in the store.
-    pub(super) loading: CopyLoader,
+    /// Copied rows that have not been written to the store yet.
+    pub(super) loader: CopyLoader,
     pub(super) conflicts: Conflicts,
-    pub(super) collection: Collection,
+    pub(super) gc: GcState,
     pub(super) writers: Writers,
     pub(super) removals: Removals,
-    pub(super) wal: OwnWal,
-    pub(super) local: LocalCollection,
-    /// Local records that the next barrier or Apply stores.
+    pub(super) wal: TabletWal,
+    pub(super) local_gc: LocalGcState,
+    /// Local records that the next sync or apply call writes to the store.
     pub(super) local_run: RunBuilder,
-    /// The time of the last local commit that is applied.
+    /// The time of the last applied local commit.
     pub(super) local_applied: HybridTime,
     pub(super) partly_applied: Option<PartlyApplied>,
 }
 
 impl<S: Store> TabletState<S> {
-    /// Reads back what is on disk.
+    /// Recovers the state from disk.
     pub(super) fn open(store: S, options: TabletOptions) -> Result<Self> {
-        // What was written but not synced by a process that was killed is still there to be read; it must be durable
-        // before anything is answered from it.
+        // Data that a killed process wrote but did not sync is still readable. It must be durable before any response relies on it.
         store.sync()?;
         let cache_bytes = usize::try_from(options.read_cache).unwrap_or(usize::MAX);
-        let rows_bytes = cache_bytes / ROW_CACHE_PART;
-        let (store, rows) = (Watched::new(store, cache_bytes - rows_bytes), RowCache::new(rows_bytes));
-        let one = |kind: KeyKind| store.get(kind.space(), &kind.only());
-        let heard: AppliedThrough =
-            one(KeyKind::Applied)?.map(|v| decode("the applied position", v.as_ref())).transpose()?.unwrap_or_default();
-        let swept = one(KeyKind::Swept)?.map(|v| decode("how far the sweep is", v.as_ref())).transpose()?;
+        let rows_bytes = cache_bytes / ROW_CACHE_DIVISOR;
+        let (store, rows) = (WatchedStore::new(store, cache_bytes - rows_bytes), RowCache::new(rows_bytes));
+        let read_single = |kind: KeyKind| store.get(kind.space(), &kind.single_key());
+        let received: AppliedThrough =
+            read_single(KeyKind::Applied)?.map(|v| decode("the applied position", v.as_ref())).transpose()?.unwrap_or_default();
+        let swept = read_single(KeyKind::Swept)?.map(|v| decode("how far the sweep is", v.as_ref())).transpose()?;
         let fencing = Fencing::recover(&store)?;
         let mut chunks = StagedChunks::recover(&store)?;
         let (branches, runs) = Branches::recover(&store, &mut chunks)?;
-        let wal = OwnWal::recover(&store, heard.safe_time)?;
+        let wal = TabletWal::recover(&store, received.safe_time)?;
         let histories = Histories::begin(&store, options.history, wal.last())?;
-        let shared = Arc::new(Shared::recover(&store, rows, heard.position, wal.ends(), histories, runs)?);
+        let shared = Arc::new(Shared::recover(&store, rows, received.position, wal.ends(), histories, runs)?);
         if let Some(tablet) = fencing.tablet() {
-            let _ = shared.number.set(tablet);
+            let _ = shared.id.set(tablet);
         }
-        let kept = shared.kept();
-        let (local, local_kept) = LocalCollection::recover(&store)?;
-        *shared.local_kept.write() = local_kept;
+        let horizon = shared.horizon();
+        let (local_gc, local_limits) = LocalGcState::recover(&store)?;
+        *shared.local_limits.write() = local_limits;
         let local_applied =
-            one(KeyKind::LocalApplied)?.map(|v| decode("the last local commit", v.as_ref())).transpose()?;
+            read_single(KeyKind::LocalApplied)?.map(|v| decode("the last local commit", v.as_ref())).transpose()?;
         Ok(Self {
             shared,
             options,
             fencing,
-            heard,
-            applied: heard.position,
+            received,
+            applied: received.position,
             schemas: Schemas::recover(&store)?,
             branches,
             chunks,
             copies: Copies::recover(&store)?,
             abandoned: AbandonedCopies::default(),
-            loading: CopyLoader::default(),
+            loader: CopyLoader::default(),
             conflicts: Conflicts::default(),
-            collection: Collection::found(options.keep_versions, swept, kept.time, heard.safe_time),
+            gc: GcState::recover(options.keep_versions, swept, horizon.time, received.safe_time),
             writers: Writers::recover(&store)?,
             removals: Removals::recover(&store)?,
             wal,
-            local,
+            local_gc,
             local_run: RunBuilder::default(),
             local_applied: local_applied.unwrap_or_default(),
             partly_applied: None,
@@ -155,21 +153,21 @@ impl<S: Store> TabletState<S> {
         Lookup::new(&self.shared, &self.copies, &self.schemas)
     }
 
-    /// Writes a step, then makes it true in memory.
-    pub(super) fn finish(&mut self, step: &mut Step) -> Result {
-        let Step { mut batch, finished, truncations, switches, wal_end, local_applied, local_rows, part_of, .. } =
+    /// Writes a step to the store, then updates the in-memory state to match.
+    pub(super) fn write_step(&mut self, step: &mut Step) -> Result {
+        let Step { mut batch, finished, truncations, switches, wal_end, local_applied, local_rows, in_progress: part_of, .. } =
             std::mem::take(step);
         if let Some(time) = local_applied {
-            batch.put(Space::Undecided, KeyKind::LocalApplied.only(), encode(&time)?);
+            batch.put(Space::Undecided, KeyKind::LocalApplied.single_key(), encode(&time)?);
             self.local_applied = time;
         }
         if !batch.changes.is_empty() {
             part_of.iter().for_each(|id| batch.put(Space::Undecided, keys::partly_applied(*id), Vec::new()));
         }
-        step.part_of = part_of;
-        let left = self.shared.runs().leave(&finished, &mut batch)?;
+        step.in_progress = part_of;
+        let remaining = self.shared.runs().prepare_removal(&finished, &mut batch)?;
         self.store.write(batch)?;
-        self.shared.runs().shrink(left, &finished);
+        self.shared.runs().finish_removal(remaining, &finished);
         if !local_rows.is_empty() {
             self.shared.rows.lock().written(local_rows);
         }
@@ -177,39 +175,39 @@ impl<S: Store> TabletState<S> {
             self.wal.written(end);
         }
         for (table, stream, truncation) in truncations {
-            self.shared.change_truncations(|known| known.insert(table, stream, truncation));
+            self.shared.change_truncations(|all| all.insert(table, stream, truncation));
         }
         for (table, stream, switch) in switches {
-            self.shared.change_truncations(|known| known.switch(table, stream, switch));
+            self.shared.change_truncations(|all| all.switch(table, stream, switch));
         }
         for id in finished {
             self.branches.remove(id);
-            self.conflicts.forget(id);
+            self.conflicts.remove(id);
         }
         Ok(())
     }
 
-    pub(super) fn collector(&mut self) -> Collector<'_, S> {
-        let Self { collection, shared, copies, .. } = self;
-        Collector { collection, shared, copies, safe_time: self.heard.safe_time, keep_age: self.options.keep_age }
+    pub(super) fn collector(&mut self) -> GarbageCollector<'_, S> {
+        let Self { gc: collection, shared, copies, .. } = self;
+        GarbageCollector { gc: collection, shared, copies, safe_time: self.received.safe_time, keep_age: self.options.keep_age }
     }
 
-    /// The barrier has passed: what was heard is applied durably.
-    pub(super) fn now_durable(&mut self) {
-        self.applied = self.heard.position;
-        self.wal.now_durable();
+    /// Records a successful sync: everything received so far is durably applied.
+    pub(super) fn mark_durable(&mut self) {
+        self.applied = self.received.position;
+        self.wal.mark_durable();
     }
 
     pub(super) fn applied(&self) -> Applied {
-        let applied = if planted(Bug::HeardIsDurable) { self.heard.position } else { self.applied };
-        Applied { heard: self.heard.position, applied }
+        let applied = if planted(Bug::HeardIsDurable) { self.received.position } else { self.applied };
+        Applied { received: self.received.position, applied }
     }
 
     pub(super) fn announce(&mut self, log_id: String, tablet: ReplicaTabletId, owner: Epoch) -> Result<Announced> {
         self.fencing.announce(&self.store, log_id, tablet, owner)?;
-        let _ = self.shared.number.set(tablet);
-        let Applied { heard, applied } = self.applied();
-        Ok(Announced { marks: self.fencing.marks(), heard, applied })
+        let _ = self.shared.id.set(tablet);
+        let Applied { received: heard, applied } = self.applied();
+        Ok(Announced { watermarks: self.fencing.watermarks(), received: heard, applied })
     }
 
     pub(super) fn announce_puller(
@@ -217,15 +215,15 @@ impl<S: Store> TabletState<S> {
         stream: SourceTabletId,
         owner: Epoch,
         puller: Epoch,
-    ) -> Result<StreamMark> {
-        let Mark { stored, puller } = self.fencing.admit(&self.store, owner, (stream, puller))?;
-        self.chunks.start_over(&self.store, stream)?;
+    ) -> Result<StreamWatermark> {
+        let Watermark { stored, puller } = self.fencing.admit(&self.store, owner, (stream, puller))?;
+        self.chunks.discard_unadopted(&self.store, stream)?;
         self.writers.check(&self.schemas, stream)?;
-        Ok(StreamMark { stream, stored, puller })
+        Ok(StreamWatermark { stream, stored, puller })
     }
 
     pub(super) fn stats(&self) -> TabletStats {
-        let (branches, chunks) = (self.branches.held(), self.chunks.held());
+        let (branches, chunks) = (self.branches.totals(), self.chunks.totals());
         TabletStats {
             provisional_branches: self.branches.len() as u64,
             provisional_records: branches.writes + chunks.writes,

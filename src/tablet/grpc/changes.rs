@@ -1,4 +1,4 @@
-//! A tablet server's change records, as its daemon reads them.
+//! The client through which a daemon reads a tablet server's change records.
 
 use crate::limits::CALL_MS;
 use crate::proto::cdc as pb;
@@ -13,7 +13,7 @@ use tonic::{Code, Response, Status};
 
 pub(super) struct GrpcChanges(pub(super) CdcServiceClient<Channel>);
 
-async fn answer<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, ChangeLogError> {
+async fn await_response<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, ChangeLogError> {
     match tokio::time::timeout(Duration::from_millis(CALL_MS), call).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) if status.code() == Code::OutOfRange => Err(ChangeLogError::TooOld(status.message().into())),
@@ -25,7 +25,7 @@ async fn answer<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> R
 #[async_trait]
 impl ChangeLog for GrpcChanges {
     async fn tablets(&self) -> Result<Vec<String>, ChangeLogError> {
-        Ok(answer(self.0.clone().list_tablets(pb::ListTabletsRequest {})).await?.tablets)
+        Ok(await_response(self.0.clone().list_tablets(pb::ListTabletsRequest {})).await?.tablets)
     }
 
     async fn read(&self, request: ReadChanges) -> Result<ChangePage, ChangeLogError> {
@@ -40,7 +40,7 @@ impl ChangeLog for GrpcChanges {
             history: String::new(),
             peek: request.peek,
         };
-        let page = answer(self.0.clone().get_cdc_records(request)).await?;
+        let page = await_response(self.0.clone().get_cdc_records(request)).await?;
         Ok(ChangePage {
             records: page.records,
             upto: page.upto.map(OpId::from).unwrap_or_default(),
@@ -54,11 +54,11 @@ impl ChangeLog for GrpcChanges {
             peek: reader.is_none(),
             reader: reader.unwrap_or_else(|| "peek".into()),
         };
-        answer(self.0.clone().subscribe(request)).await
+        await_response(self.0.clone().subscribe(request)).await
     }
 
     async fn rows(&self, request: pb::GetRowsRequest) -> Result<pb::GetRowsResponse, ChangeLogError> {
-        answer(self.0.clone().get_rows(request)).await
+        await_response(self.0.clone().get_rows(request)).await
     }
 
     async fn check_transactions(
@@ -70,7 +70,7 @@ impl ChangeLog for GrpcChanges {
             tablet: tablet.into(),
             transactions: transactions.iter().map(Into::into).collect(),
         };
-        let checked = answer(self.0.clone().check_transactions(request)).await?;
+        let checked = await_response(self.0.clone().check_transactions(request)).await?;
         let transactions = checked.not_running.into_iter().map(Into::into).collect();
         Ok(NotRunning { transactions, as_of: checked.as_of.map(OpId::from).unwrap_or_default() })
     }

@@ -1,8 +1,8 @@
-//! The client: a [`TabletLeader`] whose tablet lives in another process.
+//! The client: a [`TabletLeader`] whose tablet runs in another process.
 
 use super::super::{
     Announced, Applied, ApplyBatch, ChunkBatch, CopyBatch, DropChunks, FillRequest, LocalRead, LogBinding,
-    ProvisionalBatch, ReadPage, ReadRequest, Stored, StreamMark, TabletError, TabletLeader, TabletStats, TrimStep,
+    ProvisionalBatch, ReadPage, ReadRequest, Stored, StreamWatermark, TabletError, TabletLeader, TabletStats, TrimStep,
     Trimmed,
 };
 use super::changes::GrpcChanges;
@@ -12,7 +12,7 @@ use crate::limits::{CALL_MS, GRPC_ROWS_BYTES_MAX};
 use crate::proto::cdc::cdc_service_client::CdcServiceClient;
 use crate::proto::tablet as pb;
 use crate::proto::tablet::tablet_service_client::TabletServiceClient;
-use crate::proto::transport::whole;
+use crate::proto::transport::complete_response;
 use crate::proto::wire::Malformed;
 use crate::record::{Epoch, LocalBatch, PackedRows, ReplicaTabletId, Row, SourceTabletId};
 use crate::tablet::change_log::ChangeLog;
@@ -24,8 +24,7 @@ use std::time::Duration;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-/// A tablet at a tablet server. It connects when it is first called, and again whenever it must; every call has a
-/// deadline of [`CALL_MS`].
+/// A tablet on a tablet server. The client connects on its first call and reconnects as needed. Every call has a deadline of [`CALL_MS`].
 #[derive(Clone, Debug)]
 pub struct GrpcTablet {
     client: TabletServiceClient<Channel>,
@@ -35,10 +34,10 @@ pub struct GrpcTablet {
 }
 
 impl GrpcTablet {
-    /// The tablet named `tablet` at the server at this address. To be called within a tokio runtime.
+    /// Creates a client for the named tablet on the server at this address. Must be called within a tokio runtime.
     ///
     /// # Errors
-    /// [`BadAddress`].
+    /// The address is invalid.
     pub fn new(server: impl Into<Address>, tablet: &str) -> Result<Self, BadAddress> {
         let server = server.into();
         let channel = server.channel()?;
@@ -49,8 +48,7 @@ impl GrpcTablet {
         Ok(Self { client, changes, url: server.to_string(), tablet: tablet.to_owned() })
     }
 
-    /// The request with its deadline. One that is too large for a message is refused here, where it is known that it
-    /// did not happen.
+    /// Wraps a message in a request with a deadline. An oversized message is rejected here, where the call is known not to have happened.
     fn request<T: Message>(&self, message: T) -> Result<Request<T>, TabletError> {
         let bytes = message.encoded_len();
         if bytes > GRPC_ROWS_BYTES_MAX {
@@ -64,21 +62,21 @@ impl GrpcTablet {
         Ok(request)
     }
 
-    /// What the tablet answered. An answer that cannot be read leaves open what happened.
-    async fn answer<T, U>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<U, TabletError>
+    /// Awaits and converts the tablet's response. A malformed response leaves the outcome indeterminate.
+    async fn await_response<T, U>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<U, TabletError>
     where
         U: TryFrom<T>,
         Malformed: From<U::Error>,
     {
-        let response = whole(call).await.map_err(|status| match from_status(&status) {
-            TabletError::Indeterminate(why) => {
-                TabletError::Indeterminate(format!("tablet {} at {}: {why}", self.tablet, self.url).into())
+        let response = complete_response(call).await.map_err(|status| match from_status(&status) {
+            TabletError::Indeterminate(reason) => {
+                TabletError::Indeterminate(format!("tablet {} at {}: {reason}", self.tablet, self.url).into())
             }
             error => error,
         })?;
-        response.into_inner().try_into().map_err(|fault| {
-            let fault = Malformed::from(fault);
-            TabletError::Indeterminate(format!("tablet {} at {} answered a {fault}", self.tablet, self.url).into())
+        response.into_inner().try_into().map_err(|cause| {
+            let malformed = Malformed::from(cause);
+            TabletError::Indeterminate(format!("tablet {} at {} answered a {malformed}", self.tablet, self.url).into())
         })
     }
 }
@@ -101,7 +99,7 @@ impl From<pb::CopyRowsResponse> for () {
     fn from(_: pb::CopyRowsResponse) -> Self {}
 }
 
-// Cloning a generated client is cheap, and its calls want it mutable: each call has its own.
+// The generated client's methods need `&mut self` and cloning it is cheap, so each call uses its own clone.
 #[async_trait]
 impl TabletLeader for GrpcTablet {
     async fn announce(&self, log_id: &str, tablet: ReplicaTabletId, owner: Epoch) -> Result<Announced, TabletError> {
@@ -111,7 +109,7 @@ impl TabletLeader for GrpcTablet {
             tablet_id: tablet.0,
             owner: owner.0,
         })?;
-        self.answer(self.client.clone().announce(request)).await
+        self.await_response(self.client.clone().announce(request)).await
     }
 
     async fn announce_puller(
@@ -119,64 +117,64 @@ impl TabletLeader for GrpcTablet {
         stream: SourceTabletId,
         owner: Epoch,
         puller: Epoch,
-    ) -> Result<StreamMark, TabletError> {
+    ) -> Result<StreamWatermark, TabletError> {
         let request = self.request(pb::AnnouncePullerRequest {
             tablet: self.tablet.clone(),
             stream: stream.0,
             owner: owner.0,
             puller: puller.0,
         })?;
-        self.answer(self.client.clone().announce_puller(request)).await
+        self.await_response(self.client.clone().announce_puller(request)).await
     }
 
     async fn write_provisional(&self, batch: ProvisionalBatch) -> Result<Stored, TabletError> {
         let request = pb::WriteProvisionalRequest { tablet: self.tablet.clone(), ..batch.into() };
-        self.answer(self.client.clone().write_provisional(self.request(request)?)).await
+        self.await_response(self.client.clone().write_provisional(self.request(request)?)).await
     }
 
     async fn stage_chunk(&self, chunk: ChunkBatch) -> Result<(), TabletError> {
         let request = pb::StageChunkRequest { tablet: self.tablet.clone(), ..chunk.into() };
-        self.answer(self.client.clone().stage_chunk(self.request(request)?)).await
+        self.await_response(self.client.clone().stage_chunk(self.request(request)?)).await
     }
 
     async fn drop_chunks(&self, drop: DropChunks) -> Result<(), TabletError> {
         let request = pb::DropChunksRequest { tablet: self.tablet.clone(), ..drop.into() };
-        self.answer(self.client.clone().drop_chunks(self.request(request)?)).await
+        self.await_response(self.client.clone().drop_chunks(self.request(request)?)).await
     }
 
     async fn fill(&self, request: FillRequest) -> Result<Row, TabletError> {
         let request = pb::FillRequest { tablet: self.tablet.clone(), ..request.into() };
-        self.answer(self.client.clone().fill(self.request(request)?)).await
+        self.await_response(self.client.clone().fill(self.request(request)?)).await
     }
 
     async fn copy_rows(&self, batch: CopyBatch) -> Result<(), TabletError> {
         let request = pb::CopyRowsRequest { tablet: self.tablet.clone(), ..batch.into() };
-        self.answer(self.client.clone().copy_rows(self.request(request)?)).await
+        self.await_response(self.client.clone().copy_rows(self.request(request)?)).await
     }
 
     async fn apply(&self, batch: ApplyBatch) -> Result<Applied, TabletError> {
         let request = pb::ApplyRequest { tablet: self.tablet.clone(), ..batch.into() };
-        self.answer(self.client.clone().apply(self.request(request)?)).await
+        self.await_response(self.client.clone().apply(self.request(request)?)).await
     }
 
     async fn read(&self, request: ReadRequest) -> Result<ReadPage, TabletError> {
         let request = pb::ReadRequest { tablet: self.tablet.clone(), ..request.into() };
-        self.answer(self.client.clone().read(self.request(request)?)).await
+        self.await_response(self.client.clone().read(self.request(request)?)).await
     }
 
     async fn store_local(&self, batch: LocalBatch) -> Result<(), TabletError> {
         let request = pb::StoreLocalRequest { tablet: self.tablet.clone(), ..batch.into() };
-        self.answer(self.client.clone().store_local(self.request(request)?)).await
+        self.await_response(self.client.clone().store_local(self.request(request)?)).await
     }
 
     async fn read_local(&self, request: LocalRead) -> Result<PackedRows, TabletError> {
         let request = pb::ReadLocalRequest { tablet: self.tablet.clone(), ..request.into() };
-        self.answer::<_, ReadPage>(self.client.clone().read_local(self.request(request)?)).await.map(PackedRows::from)
+        self.await_response::<_, ReadPage>(self.client.clone().read_local(self.request(request)?)).await.map(PackedRows::from)
     }
 
     async fn trim_local(&self, step: TrimStep) -> Result<(Trimmed, Option<Bytes>), TabletError> {
-        let request = pb::TrimLocalRequest { tablet: self.tablet.clone(), heard: step.heard.0, from: step.from };
-        self.answer(self.client.clone().trim_local(self.request(request)?)).await
+        let request = pb::TrimLocalRequest { tablet: self.tablet.clone(), heard: step.wait_for.0, from: step.from };
+        self.await_response(self.client.clone().trim_local(self.request(request)?)).await
     }
 
     fn change_log(&self) -> Option<Arc<dyn ChangeLog>> {
@@ -185,16 +183,16 @@ impl TabletLeader for GrpcTablet {
 
     async fn sync(&self) -> Result<Applied, TabletError> {
         let request = self.request(pb::SyncRequest { tablet: self.tablet.clone() })?;
-        self.answer(self.client.clone().sync(request)).await
+        self.await_response(self.client.clone().sync(request)).await
     }
 
     async fn binding(&self) -> Result<Option<LogBinding>, TabletError> {
         let request = self.request(pb::BindingRequest { tablet: self.tablet.clone() })?;
-        self.answer(self.client.clone().binding(request)).await
+        self.await_response(self.client.clone().binding(request)).await
     }
 
     async fn stats(&self) -> Result<TabletStats, TabletError> {
         let request = self.request(pb::StatsRequest { tablet: self.tablet.clone() })?;
-        self.answer(self.client.clone().stats(request)).await
+        self.await_response(self.client.clone().stats(request)).await
     }
 }

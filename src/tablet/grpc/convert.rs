@@ -1,15 +1,15 @@
-//! Messages of `tablet.proto` to and from the contract's types.
+//! Conversions between the messages of `tablet.proto` and the tablet interface's types.
 
 use super::super::{
     Adopt, Announced, Applied, ApplyBatch, BranchWrites, ChunkBatch, Conflict, CopyBatch, Decided, DropChunks,
-    FillRequest, LogBinding, ProvisionalBatch, ReadPage, ReadPoint, ReadRequest, Stored, StreamMark, TableSwitch,
+    FillRequest, LogBinding, ProvisionalBatch, ReadPage, ReadPoint, ReadRequest, Stored, StreamWatermark, TableSwitch,
     TabletStats, VersionedRow, Work,
 };
 use crate::proto::cdc;
 use crate::proto::tablet as pb;
 use crate::proto::wire::{Malformed, op_id, required};
 use crate::record::{
-    BranchId, DroppedChunks, Epoch, HybridTime, Key, LogPosition, ReplicaTabletId, Row, Seen, SourceTabletId, TableId,
+    BranchId, DroppedChunks, Epoch, HybridTime, Key, LogPosition, ReplicaTabletId, Row, XidSnapshot, SourceTabletId, TableId,
     TableSchema, TransactionId, Write, WriteOp,
 };
 
@@ -17,7 +17,7 @@ fn into_all<T, U: From<T>>(values: Vec<T>) -> Vec<U> {
     values.into_iter().map(U::from).collect()
 }
 
-/// Converts every element that can be; the first that cannot is the fault of all.
+/// Converts every element, and fails at the first malformed one.
 fn try_all<T, U: TryFrom<T, Error = Malformed>>(values: Vec<T>) -> Result<Vec<U>, Malformed> {
     values.into_iter().map(U::try_from).collect()
 }
@@ -102,7 +102,7 @@ impl From<BranchWrites> for pb::BranchWrites {
             branch: Some(branch.branch.into()),
             writes: into_all(branch.writes),
             adopt: branch.adopt.map(pb::Adopt::from),
-            number: branch.number,
+            number: branch.xid,
         }
     }
 }
@@ -113,7 +113,7 @@ impl TryFrom<pb::BranchWrites> for BranchWrites {
     fn try_from(branch: pb::BranchWrites) -> Result<Self, Malformed> {
         Ok(Self {
             branch: required("branches.branch", branch.branch)?.try_into()?,
-            number: branch.number,
+            xid: branch.number,
             writes: try_all(branch.writes)?,
             adopt: branch.adopt.map(Adopt::from),
         })
@@ -121,7 +121,7 @@ impl TryFrom<pb::BranchWrites> for BranchWrites {
 }
 
 impl From<ProvisionalBatch> for pb::WriteProvisionalRequest {
-    /// The request without its tablet's name.
+    /// Leaves the tablet name empty.
     fn from(batch: ProvisionalBatch) -> Self {
         Self {
             tablet: String::new(),
@@ -159,7 +159,7 @@ impl TryFrom<pb::WriteProvisionalRequest> for ProvisionalBatch {
 impl From<Stored> for pb::WriteProvisionalResponse {
     fn from(stored: Stored) -> Self {
         let conflict = |(branch, after): Conflict| pb::Conflict { branch: Some(branch.into()), after: into_all(after) };
-        Self { mark: Some(stored.mark.into()), conflicts: stored.conflicts.into_iter().map(conflict).collect() }
+        Self { mark: Some(stored.watermark.into()), conflicts: stored.conflicts.into_iter().map(conflict).collect() }
     }
 }
 
@@ -171,14 +171,14 @@ impl TryFrom<pb::WriteProvisionalResponse> for Stored {
             Ok((required("conflicts.branch", conflict.branch)?.try_into()?, try_all(conflict.after)?))
         };
         Ok(Self {
-            mark: op_id("mark", response.mark)?,
+            watermark: op_id("mark", response.mark)?,
             conflicts: response.conflicts.into_iter().map(conflict).collect::<Result<_, _>>()?,
         })
     }
 }
 
 impl From<ChunkBatch> for pb::StageChunkRequest {
-    /// The request without its tablet's name.
+    /// Leaves the tablet name empty.
     fn from(chunk: ChunkBatch) -> Self {
         Self {
             tablet: String::new(),
@@ -216,7 +216,7 @@ impl TryFrom<pb::StageChunkRequest> for ChunkBatch {
 }
 
 impl From<DropChunks> for pb::DropChunksRequest {
-    /// The request without its tablet's name.
+    /// Leaves the tablet name empty.
     fn from(drop: DropChunks) -> Self {
         let DroppedChunks { connection, xid, sub_xid } = drop.dropped;
         Self {
@@ -244,7 +244,7 @@ impl From<pb::DropChunksRequest> for DropChunks {
 }
 
 impl From<FillRequest> for pb::FillRequest {
-    /// The request without its tablet's name.
+    /// Leaves the tablet name empty.
     fn from(request: FillRequest) -> Self {
         Self {
             tablet: String::new(),
@@ -297,22 +297,22 @@ impl TryFrom<pb::FillResponse> for Row {
     }
 }
 
-impl From<Seen> for pb::Seen {
-    fn from(seen: Seen) -> Self {
-        let Seen { ended_below, begun_below, running } = seen;
+impl From<XidSnapshot> for pb::Seen {
+    fn from(seen: XidSnapshot) -> Self {
+        let XidSnapshot { xmin: ended_below, xmax: begun_below, running } = seen;
         Self { ended_below, begun_below, running }
     }
 }
 
-impl From<pb::Seen> for Seen {
+impl From<pb::Seen> for XidSnapshot {
     fn from(seen: pb::Seen) -> Self {
         let pb::Seen { ended_below, begun_below, running } = seen;
-        Self { ended_below, begun_below, running }
+        Self { xmin: ended_below, xmax: begun_below, running }
     }
 }
 
 impl From<CopyBatch> for pb::CopyRowsRequest {
-    /// The request without its tablet's name.
+    /// Leaves the tablet name empty.
     fn from(batch: CopyBatch) -> Self {
         let row = |(key, row): (Key, Row)| pb::CopiedRow { key: key.0, row: Some(row.into()) };
         Self {
@@ -344,7 +344,7 @@ impl TryFrom<pb::CopyRowsRequest> for CopyBatch {
             at_source_time: request.at_source_time,
             last: request.last,
             follows: request.follows,
-            seen: request.seen.map(Seen::from).unwrap_or_default(),
+            seen: request.seen.map(XidSnapshot::from).unwrap_or_default(),
             schema: required("schema", request.schema)?.into(),
             rows: request.rows.into_iter().map(row).collect::<Result<_, _>>()?,
         })
@@ -363,13 +363,13 @@ impl From<Decided> for pb::Decided {
             Work::Discard { branches } => pb::decided::Work::Discard(pb::DiscardWork { branches: into_all(branches) }),
             Work::TableSwitch { stream, table, switch } => {
                 let (base, time) = match switch {
-                    TableSwitch::Begun { base } => (Some(base.to_u64()), None),
-                    TableSwitch::Shown { base, time } => (Some(base.to_u64()), Some(time.to_u64())),
+                    TableSwitch::Started { base } => (Some(base.to_u64()), None),
+                    TableSwitch::Visible { base, time } => (Some(base.to_u64()), Some(time.to_u64())),
                     TableSwitch::Hidden { time } => (None, Some(time.to_u64())),
                 };
                 pb::decided::Work::Turn(pb::TurnWork { stream: stream.0, table: table.0, base, time })
             }
-            Work::Left { stream, kept } => {
+            Work::Left { stream, retained: kept } => {
                 pb::decided::Work::Left(pb::LeftWork { stream: stream.0, kept: into_all(kept) })
             }
             Work::Local(item) => item.into(),
@@ -394,16 +394,16 @@ impl TryFrom<pb::Decided> for Decided {
                 stream: SourceTabletId(stream),
                 table: TableId(table),
                 switch: match (base.map(HybridTime::from_u64), time.map(HybridTime::from_u64)) {
-                    (Some(base), None) => TableSwitch::Begun { base },
-                    (Some(base), Some(time)) => TableSwitch::Shown { base, time },
+                    (Some(base), None) => TableSwitch::Started { base },
+                    (Some(base), Some(time)) => TableSwitch::Visible { base, time },
                     (None, Some(time)) => TableSwitch::Hidden { time },
                     (None, None) => return Err(Malformed::new("work.turn", "has neither a base nor a time")),
                 },
             },
             pb::decided::Work::Left(left) => {
-                let mut kept: Vec<BranchId> = try_all(left.kept)?;
-                kept.sort_unstable();
-                Work::Left { stream: SourceTabletId(left.stream), kept }
+                let mut retained: Vec<BranchId> = try_all(left.kept)?;
+                retained.sort_unstable();
+                Work::Left { stream: SourceTabletId(left.stream), retained }
             }
             pb::decided::Work::LocalCreated(item) => Work::Local(item.try_into()?),
             pb::decided::Work::LocalDropped(item) => Work::Local(item.try_into()?),
@@ -415,7 +415,7 @@ impl TryFrom<pb::Decided> for Decided {
 }
 
 impl From<ApplyBatch> for pb::ApplyRequest {
-    /// The request without its tablet's name.
+    /// Leaves the tablet name empty.
     fn from(batch: ApplyBatch) -> Self {
         Self {
             tablet: String::new(),
@@ -450,34 +450,34 @@ impl TryFrom<pb::ApplyRequest> for ApplyBatch {
 
 impl From<Applied> for pb::Applied {
     fn from(applied: Applied) -> Self {
-        Self { heard: applied.heard.0, applied: applied.applied.0 }
+        Self { heard: applied.received.0, applied: applied.applied.0 }
     }
 }
 
 impl From<pb::Applied> for Applied {
     fn from(applied: pb::Applied) -> Self {
-        Self { heard: LogPosition(applied.heard), applied: LogPosition(applied.applied) }
+        Self { received: LogPosition(applied.heard), applied: LogPosition(applied.applied) }
     }
 }
 
-impl From<StreamMark> for pb::StreamMark {
-    fn from(mark: StreamMark) -> Self {
-        Self { stream: mark.stream.0, stored: Some(mark.stored.into()), puller: mark.puller.0 }
+impl From<StreamWatermark> for pb::StreamMark {
+    fn from(watermark: StreamWatermark) -> Self {
+        Self { stream: watermark.stream.0, stored: Some(watermark.stored.into()), puller: watermark.puller.0 }
     }
 }
 
-impl TryFrom<pb::StreamMark> for StreamMark {
+impl TryFrom<pb::StreamMark> for StreamWatermark {
     type Error = Malformed;
 
-    fn try_from(mark: pb::StreamMark) -> Result<Self, Malformed> {
-        let stored = op_id("stored", mark.stored)?;
-        Ok(Self { stream: SourceTabletId(mark.stream), stored, puller: Epoch(mark.puller) })
+    fn try_from(watermark: pb::StreamMark) -> Result<Self, Malformed> {
+        let stored = op_id("stored", watermark.stored)?;
+        Ok(Self { stream: SourceTabletId(watermark.stream), stored, puller: Epoch(watermark.puller) })
     }
 }
 
 impl From<Announced> for pb::AnnounceResponse {
     fn from(announced: Announced) -> Self {
-        Self { marks: into_all(announced.marks), heard: announced.heard.0, applied: announced.applied.0 }
+        Self { marks: into_all(announced.watermarks), heard: announced.received.0, applied: announced.applied.0 }
     }
 }
 
@@ -486,15 +486,15 @@ impl TryFrom<pb::AnnounceResponse> for Announced {
 
     fn try_from(response: pb::AnnounceResponse) -> Result<Self, Malformed> {
         Ok(Self {
-            marks: try_all(response.marks)?,
-            heard: LogPosition(response.heard),
+            watermarks: try_all(response.marks)?,
+            received: LogPosition(response.heard),
             applied: LogPosition(response.applied),
         })
     }
 }
 
 impl From<ReadRequest> for pb::ReadRequest {
-    /// The request without its tablet's name.
+    /// Leaves the tablet name empty.
     fn from(request: ReadRequest) -> Self {
         Self {
             tablet: String::new(),
@@ -557,14 +557,14 @@ impl TryFrom<pb::ReadResponse> for ReadPage {
 
 impl From<Option<LogBinding>> for pb::BindingResponse {
     fn from(binding: Option<LogBinding>) -> Self {
-        let Some(LogBinding { log_id, owner, heard }) = binding else { return Self::default() };
+        let Some(LogBinding { log_id, owner, received: heard }) = binding else { return Self::default() };
         Self { log_id: Some(log_id), owner: owner.0, heard: heard.0 }
     }
 }
 
 impl From<pb::BindingResponse> for Option<LogBinding> {
     fn from(pb::BindingResponse { log_id, owner, heard }: pb::BindingResponse) -> Self {
-        Some(LogBinding { log_id: log_id?, owner: Epoch(owner), heard: LogPosition(heard) })
+        Some(LogBinding { log_id: log_id?, owner: Epoch(owner), received: LogPosition(heard) })
     }
 }
 

@@ -1,4 +1,4 @@
-//! The messages of `tablet.proto` about tables of one's own, to and from the contract's types.
+//! Conversions between the local table messages of `tablet.proto` and the tablet interface's types.
 
 use crate::coordinator::{LocalItem, ReadPoint};
 use crate::proto::tablet::decided::Work;
@@ -22,8 +22,8 @@ fn transaction(id: Option<pb::LocalTransactionId>) -> Result<LocalTransactionId,
     Ok(LocalTransactionId { time: HybridTime::from_u64(id.hybrid_time), node: Epoch(id.node) })
 }
 
-fn table(number: u32) -> Result<TableId, Malformed> {
-    Some(TableId(number)).filter(|table| table.is_local()).ok_or_else(|| Malformed::new("table", "is a replicated one"))
+fn table(id: u32) -> Result<TableId, Malformed> {
+    Some(TableId(id)).filter(|table| table.is_local()).ok_or_else(|| Malformed::new("table", "is a replicated one"))
 }
 
 impl From<LocalColumn> for local::Column {
@@ -39,13 +39,13 @@ impl From<local::Column> for LocalColumn {
 }
 
 impl From<LocalBatch> for pb::StoreLocalRequest {
-    /// The request without its tablet's name.
+    /// Leaves the tablet name empty.
     fn from(LocalBatch { transaction, follows, last, writes }: LocalBatch) -> Self {
         let write = |write: LocalWrite| pb::LocalWrite {
             table: write.table.0,
             key: Bytes::copy_from_slice(&write.key),
             row: Some(PackedCells::of(&write.row).into_row().into()),
-            deletes: write.deletes,
+            deletes: write.is_delete,
         };
         let writes = writes.into_iter().map(write).collect();
         Self { tablet: String::new(), transaction: Some(transaction.into()), follows, last, writes }
@@ -57,7 +57,7 @@ impl TryFrom<pb::StoreLocalRequest> for LocalBatch {
 
     fn try_from(request: pb::StoreLocalRequest) -> Result<Self, Malformed> {
         let write = |write: pb::LocalWrite| {
-            if write.key.len() > crate::limits::KEY_BYTES_MAX || !keys::ends_itself(&write.key) {
+            if write.key.len() > crate::limits::KEY_BYTES_MAX || !keys::is_well_formed(&write.key) {
                 return Err(Malformed::new("writes.key", "is no encoded key"));
             }
             let row = Row::try_from(required("writes.row", write.row)?)?.packed();
@@ -65,7 +65,7 @@ impl TryFrom<pb::StoreLocalRequest> for LocalBatch {
                 table: table(write.table)?,
                 key: write.key[..].into(),
                 row: row[..].into(),
-                deletes: write.deletes,
+                is_delete: write.deletes,
             })
         };
         let writes = request.writes.into_iter().map(write).collect::<Result<_, _>>()?;
@@ -83,10 +83,10 @@ impl From<pb::StoreLocalResponse> for () {
 }
 
 impl From<LocalRead> for pb::ReadLocalRequest {
-    /// The request without its tablet's name.
+    /// Leaves the tablet name empty.
     fn from(LocalRead { table, at, rows }: LocalRead) -> Self {
         let rows = match rows {
-            LocalRows::Keys { keys, whole } => pb::read_local_request::Rows::Keys(pb::LocalKeys {
+            LocalRows::Keys { keys, with_rows: whole } => pb::read_local_request::Rows::Keys(pb::LocalKeys {
                 keys: keys.into_iter().map(|key| key.0).collect(),
                 whole,
             }),
@@ -112,14 +112,14 @@ impl TryFrom<pb::ReadLocalRequest> for LocalRead {
     type Error = Malformed;
 
     fn try_from(request: pb::ReadLocalRequest) -> Result<Self, Malformed> {
-        let most = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
+        let to_limit = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
         let rows = match required("rows", request.rows)? {
             pb::read_local_request::Rows::Keys(pb::LocalKeys { keys, whole }) => {
-                LocalRows::Keys { keys: keys.into_iter().map(Key).collect(), whole }
+                LocalRows::Keys { keys: keys.into_iter().map(Key).collect(), with_rows: whole }
             }
             pb::read_local_request::Rows::Range(pb::LocalRange { from, after, below, max_rows, max_bytes }) => {
                 let range = KeyRange { from: Key(from), after: after.map(Key), below: below.map(Key) };
-                LocalRows::Range { range, max_rows: most(max_rows), max_bytes: most(max_bytes) }
+                LocalRows::Range { range, max_rows: to_limit(max_rows), max_bytes: to_limit(max_bytes) }
             }
         };
         let at = ReadPoint { position: LogPosition(request.position), time: HybridTime::from_u64(request.hybrid_time) };

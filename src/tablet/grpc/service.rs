@@ -1,4 +1,4 @@
-//! The service: tablets by name.
+//! The gRPC service, which dispatches calls to tablets by name.
 
 use super::super::TabletLeader;
 use super::error::{malformed, to_status};
@@ -14,8 +14,7 @@ use tonic::{Request, Response, Status};
 /// The tablets of a server by name.
 pub type ServedTablets = BTreeMap<String, Arc<dyn TabletLeader>>;
 
-/// A service that serves these tablets. A call that its client gives up, or that passes the client's deadline, is
-/// dropped.
+/// Creates a service for these tablets. A call is dropped if its client cancels it or its deadline expires.
 #[must_use]
 pub fn tablet_service(tablets: ServedTablets) -> TabletServiceServer<impl TabletService> {
     TabletServiceServer::new(TabletHandler { tablets })
@@ -37,8 +36,8 @@ impl TabletHandler {
     }
 }
 
-/// What a tablet answered as what the wire carries.
-fn answer<T, U: From<T>>(result: Result<T, TabletError>) -> Result<Response<U>, Status> {
+/// Converts a tablet's result to a gRPC response or status.
+fn respond<T, U: From<T>>(result: Result<T, TabletError>) -> Result<Response<U>, Status> {
     result.map(|value| Response::new(value.into())).map_err(to_status)
 }
 
@@ -47,7 +46,7 @@ impl TabletService for TabletHandler {
     async fn announce(&self, request: Request<pb::AnnounceRequest>) -> Result<Response<pb::AnnounceResponse>, Status> {
         let request = request.into_inner();
         let (id, owner) = (ReplicaTabletId(request.tablet_id), Epoch(request.owner));
-        answer(self.tablet(&request.tablet)?.announce(&request.log_id, id, owner).await)
+        respond(self.tablet(&request.tablet)?.announce(&request.log_id, id, owner).await)
     }
 
     async fn announce_puller(
@@ -56,7 +55,7 @@ impl TabletService for TabletHandler {
     ) -> Result<Response<pb::StreamMark>, Status> {
         let request = request.into_inner();
         let (stream, owner, puller) = (SourceTabletId(request.stream), Epoch(request.owner), Epoch(request.puller));
-        answer(self.tablet(&request.tablet)?.announce_puller(stream, owner, puller).await)
+        respond(self.tablet(&request.tablet)?.announce_puller(stream, owner, puller).await)
     }
 
     async fn write_provisional(
@@ -65,7 +64,7 @@ impl TabletService for TabletHandler {
     ) -> Result<Response<pb::WriteProvisionalResponse>, Status> {
         let request = request.into_inner();
         let tablet = self.tablet(&request.tablet)?;
-        answer(tablet.write_provisional(request.try_into().map_err(malformed)?).await)
+        respond(tablet.write_provisional(request.try_into().map_err(malformed)?).await)
     }
 
     async fn stage_chunk(
@@ -90,7 +89,7 @@ impl TabletService for TabletHandler {
     async fn fill(&self, request: Request<pb::FillRequest>) -> Result<Response<pb::FillResponse>, Status> {
         let request = request.into_inner();
         let tablet = self.tablet(&request.tablet)?;
-        answer(tablet.fill(request.try_into().map_err(malformed)?).await)
+        respond(tablet.fill(request.try_into().map_err(malformed)?).await)
     }
 
     async fn copy_rows(&self, request: Request<pb::CopyRowsRequest>) -> Result<Response<pb::CopyRowsResponse>, Status> {
@@ -103,13 +102,13 @@ impl TabletService for TabletHandler {
     async fn apply(&self, request: Request<pb::ApplyRequest>) -> Result<Response<pb::Applied>, Status> {
         let request = request.into_inner();
         let tablet = self.tablet(&request.tablet)?;
-        answer(tablet.apply(request.try_into().map_err(malformed)?).await)
+        respond(tablet.apply(request.try_into().map_err(malformed)?).await)
     }
 
     async fn read(&self, request: Request<pb::ReadRequest>) -> Result<Response<pb::ReadResponse>, Status> {
         let request = request.into_inner();
         let tablet = self.tablet(&request.tablet)?;
-        answer(tablet.read(request.into()).await)
+        respond(tablet.read(request.into()).await)
     }
 
     async fn store_local(
@@ -125,7 +124,7 @@ impl TabletService for TabletHandler {
     async fn read_local(&self, request: Request<pb::ReadLocalRequest>) -> Result<Response<pb::ReadResponse>, Status> {
         let request = request.into_inner();
         let tablet = self.tablet(&request.tablet)?;
-        answer(tablet.read_local(request.try_into().map_err(malformed)?).await.map(|rows| ReadPage::from(&rows)))
+        respond(tablet.read_local(request.try_into().map_err(malformed)?).await.map(|rows| ReadPage::from(&rows)))
     }
 
     async fn trim_local(
@@ -133,18 +132,18 @@ impl TabletService for TabletHandler {
         request: Request<pb::TrimLocalRequest>,
     ) -> Result<Response<pb::TrimLocalResponse>, Status> {
         let pb::TrimLocalRequest { tablet, heard, from } = request.into_inner();
-        answer(self.tablet(&tablet)?.trim_local(TrimStep { heard: LogPosition(heard), from }).await)
+        respond(self.tablet(&tablet)?.trim_local(TrimStep { wait_for: LogPosition(heard), from }).await)
     }
 
     async fn sync(&self, request: Request<pb::SyncRequest>) -> Result<Response<pb::Applied>, Status> {
-        answer(self.tablet(&request.into_inner().tablet)?.sync().await)
+        respond(self.tablet(&request.into_inner().tablet)?.sync().await)
     }
 
     async fn binding(&self, request: Request<pb::BindingRequest>) -> Result<Response<pb::BindingResponse>, Status> {
-        answer(self.tablet(&request.into_inner().tablet)?.binding().await)
+        respond(self.tablet(&request.into_inner().tablet)?.binding().await)
     }
 
     async fn stats(&self, request: Request<pb::StatsRequest>) -> Result<Response<pb::StatsResponse>, Status> {
-        answer(self.tablet(&request.into_inner().tablet)?.stats().await)
+        respond(self.tablet(&request.into_inner().tablet)?.stats().await)
     }
 }

@@ -1,8 +1,8 @@
-//! What goes over the wire comes back as it was; what should never come is refused and harms nothing.
+//! Tests that messages round-trip unchanged, and that malformed ones are rejected safely.
 
 use super::super::{
     Adopt, Announced, Applied, ApplyBatch, BranchWrites, ChunkBatch, CopyBatch, Decided, DropChunks, FillRequest,
-    ProvisionalBatch, ReadPage, ReadPoint, ReadRequest, Stored, StreamMark, TabletError, TabletLeader, TabletStats,
+    ProvisionalBatch, ReadPage, ReadPoint, ReadRequest, Stored, StreamWatermark, TabletError, TabletLeader, TabletStats,
     VersionedRow, Work,
 };
 use super::error::{from_status, to_status};
@@ -11,7 +11,7 @@ use crate::limits::{GRPC_MESSAGE_BYTES_MAX, GRPC_ROWS_BYTES_MAX};
 use crate::proto::tablet as pb;
 use crate::proto::wire::Malformed;
 use crate::record::{
-    BranchId, Cell, Column, DroppedChunks, Epoch, HybridTime, Key, LogPosition, OpId, ReplicaTabletId, Row, Seen,
+    BranchId, Cell, Column, DroppedChunks, Epoch, HybridTime, Key, LogPosition, OpId, ReplicaTabletId, Row, XidSnapshot,
     SourceTabletId, TableId, TableSchema, TransactionId, Write, WriteOp,
 };
 use crate::tablet::server::serve;
@@ -71,7 +71,7 @@ fn branch_writes() -> impl Strategy<Value = BranchWrites> {
     let adopt =
         adopt.prop_map(|(connection, xid, rolled_back, last_chunk)| Adopt { connection, xid, rolled_back, last_chunk });
     (branch(), any::<u32>(), vec(write(), 0..4), option::of(adopt))
-        .prop_map(|(branch, number, writes, adopt)| BranchWrites { branch, number, writes, adopt })
+        .prop_map(|(branch, number, writes, adopt)| BranchWrites { branch, xid: number, writes, adopt })
 }
 
 fn provisional() -> impl Strategy<Value = ProvisionalBatch> {
@@ -137,7 +137,7 @@ fn fill() -> impl Strategy<Value = FillRequest> {
 
 fn copy() -> impl Strategy<Value = CopyBatch> {
     let seen = any::<(u32, u32, Vec<u32>)>();
-    let seen = seen.prop_map(|(ended_below, begun_below, running)| Seen { ended_below, begun_below, running });
+    let seen = seen.prop_map(|(ended_below, begun_below, running)| XidSnapshot { xmin: ended_below, xmax: begun_below, running });
     (any::<(u32, u64, u64, bool, Option<u64>)>(), seen, schema(), vec((key(), row()), 0..4)).prop_map(
         |((stream, owner, base, last, follows), seen, schema, rows)| CopyBatch {
             stream: SourceTabletId(stream),
@@ -166,7 +166,7 @@ fn apply() -> impl Strategy<Value = ApplyBatch> {
     let left = (any::<u32>(), vec(branch(), 0..3));
     let left = left.prop_map(|(stream, mut kept)| {
         kept.sort_unstable();
-        Work::Left { stream: SourceTabletId(stream), kept }
+        Work::Left { stream: SourceTabletId(stream), retained: kept }
     });
     let work = prop_oneof![commit, vec(branch(), 0..3).prop_map(|branches| Work::Discard { branches }), left];
     let decided = (any::<u64>(), work).prop_map(|(position, work)| Decided { position: LogPosition(position), work });
@@ -212,32 +212,32 @@ fn page() -> impl Strategy<Value = ReadPage> {
 
 fn error() -> impl Strategy<Value = TabletError> {
     prop_oneof![
-        (op_id(), op_id()).prop_map(|(held, follows)| TabletError::OutOfOrder { held, follows }),
-        any::<(u64, u64)>().prop_map(|(heard, follows)| TabletError::HeardOther {
-            heard: LogPosition(heard),
+        (op_id(), op_id()).prop_map(|(stored, follows)| TabletError::OutOfOrder { stored, follows }),
+        any::<(u64, u64)>().prop_map(|(heard, follows)| TabletError::ApplyOutOfOrder {
+            received: LogPosition(heard),
             follows: LogPosition(follows)
         }),
-        any::<u64>().prop_map(|held| TabletError::Fenced { held: Epoch(held) }),
+        any::<u64>().prop_map(|epoch| TabletError::Fenced { epoch: Epoch(epoch) }),
         any::<String>().prop_map(TabletError::ChunksLost),
-        any::<String>().prop_map(|why| TabletError::Refused(why.into())),
+        any::<String>().prop_map(|reason| TabletError::Refused(reason.into())),
         any::<(String, String, u32)>().prop_map(|(table, key, first)| TabletError::WrittenTwice {
             table,
             key,
             first: SourceTabletId(first)
         }),
-        any::<(u32, u32, String)>().prop_map(|(stream, table, key)| TabletError::LacksRow {
+        any::<(u32, u32, String)>().prop_map(|(stream, table, key)| TabletError::MissingRow {
             stream: SourceTabletId(stream),
             table: TableId(table),
             key
         }),
-        any::<(String, String)>().prop_map(|(asked, kept)| TabletError::TooOld { asked, kept }),
-        any::<String>().prop_map(|why| TabletError::Indeterminate(why.into())),
+        any::<(String, String)>().prop_map(|(requested, oldest)| TabletError::TooOld { requested, oldest }),
+        any::<String>().prop_map(|reason| TabletError::Indeterminate(reason.into())),
         any::<String>().prop_map(TabletError::Poisoned),
     ]
 }
 
-/// A value through its message's bytes and back.
-fn through<T, M>(value: T) -> T
+/// Round-trips a value through its encoded message.
+fn round_trip<T, M>(value: T) -> T
 where
     M: Message + Default + From<T>,
     T: TryFrom<M>,
@@ -246,7 +246,7 @@ where
     M::decode(M::from(value).encode_to_vec().as_slice()).unwrap().try_into().unwrap()
 }
 
-/// Bytes as a message of this type and its meaning, if they are one.
+/// Tries to decode bytes as message `M` and convert it to `T`, ignoring errors.
 fn read_as<M: Message + Default, T: TryFrom<M>>(bytes: &[u8]) {
     if let Ok(message) = M::decode(bytes) {
         let _ = T::try_from(message);
@@ -255,41 +255,41 @@ fn read_as<M: Message + Default, T: TryFrom<M>>(bytes: &[u8]) {
 
 proptest! {
     #[test]
-    fn messages_come_back_as_they_were(
+    fn messages_round_trip(
         (provisional, chunk, dropped, fill, copy, apply) in
             (provisional(), chunk(), dropped(), fill(), copy(), apply()),
         (read, page, error) in (read(), page(), error()),
         (mark, conflicts) in (op_id(), vec((branch(), vec(branch(), 0..3)), 0..3)),
         (heard, applied, stats) in (any::<u64>(), any::<u64>(), any::<[u64; 4]>()),
     ) {
-        prop_assert_eq!(through::<_, pb::WriteProvisionalRequest>(provisional.clone()), provisional);
-        prop_assert_eq!(through::<_, pb::StageChunkRequest>(chunk.clone()), chunk);
-        prop_assert_eq!(through::<_, pb::DropChunksRequest>(dropped), dropped);
-        prop_assert_eq!(through::<_, pb::FillResponse>(fill.row.clone()), fill.row.clone());
-        prop_assert_eq!(through::<_, pb::FillRequest>(fill.clone()), fill);
-        prop_assert_eq!(through::<_, pb::CopyRowsRequest>(copy.clone()), copy);
-        prop_assert_eq!(through::<_, pb::ApplyRequest>(apply.clone()), apply);
-        prop_assert_eq!(through::<_, pb::ReadRequest>(read.clone()), read);
-        prop_assert_eq!(through::<_, pb::ReadResponse>(page.clone()), page);
-        let stored = Stored { mark, conflicts };
-        prop_assert_eq!(through::<_, pb::WriteProvisionalResponse>(stored.clone()), stored);
-        let (heard, applied) = (LogPosition(heard), LogPosition(applied));
-        let marks = vec![StreamMark { stream: SourceTabletId(1), stored: mark, puller: Epoch(2) }];
-        let announced = Announced { marks, heard, applied };
-        prop_assert_eq!(through::<_, pb::AnnounceResponse>(announced.clone()), announced);
-        prop_assert_eq!(through::<_, pb::Applied>(Applied { heard, applied }), Applied { heard, applied });
+        prop_assert_eq!(round_trip::<_, pb::WriteProvisionalRequest>(provisional.clone()), provisional);
+        prop_assert_eq!(round_trip::<_, pb::StageChunkRequest>(chunk.clone()), chunk);
+        prop_assert_eq!(round_trip::<_, pb::DropChunksRequest>(dropped), dropped);
+        prop_assert_eq!(round_trip::<_, pb::FillResponse>(fill.row.clone()), fill.row.clone());
+        prop_assert_eq!(round_trip::<_, pb::FillRequest>(fill.clone()), fill);
+        prop_assert_eq!(round_trip::<_, pb::CopyRowsRequest>(copy.clone()), copy);
+        prop_assert_eq!(round_trip::<_, pb::ApplyRequest>(apply.clone()), apply);
+        prop_assert_eq!(round_trip::<_, pb::ReadRequest>(read.clone()), read);
+        prop_assert_eq!(round_trip::<_, pb::ReadResponse>(page.clone()), page);
+        let stored = Stored { watermark: mark, conflicts };
+        prop_assert_eq!(round_trip::<_, pb::WriteProvisionalResponse>(stored.clone()), stored);
+        let (received, applied) = (LogPosition(heard), LogPosition(applied));
+        let watermarks = vec![StreamWatermark { stream: SourceTabletId(1), stored: mark, puller: Epoch(2) }];
+        let announced = Announced { watermarks, received, applied };
+        prop_assert_eq!(round_trip::<_, pb::AnnounceResponse>(announced.clone()), announced);
+        prop_assert_eq!(round_trip::<_, pb::Applied>(Applied { received, applied }), Applied { received, applied });
         let [provisional_branches, provisional_records, provisional_bytes, disk_bytes] = stats;
         let stats = TabletStats { provisional_branches, provisional_records, provisional_bytes, disk_bytes };
-        prop_assert_eq!(through::<_, pb::StatsResponse>(stats), stats);
+        prop_assert_eq!(round_trip::<_, pb::StatsResponse>(stats), stats);
         prop_assert_eq!(from_status(&to_status(error.clone())), error);
     }
 
     #[test]
-    fn no_bytes_do_harm(noise in vec(any::<u8>(), 0..64), batch in provisional(), flip: proptest::sample::Index, with: u8) {
+    fn arbitrary_bytes_do_not_panic(noise in vec(any::<u8>(), 0..64), batch in provisional(), flip: proptest::sample::Index, byte: u8) {
         let mut damaged = pb::WriteProvisionalRequest::from(batch).encode_to_vec();
         if !damaged.is_empty() {
-            let place = flip.index(damaged.len());
-            damaged[place] = with;
+            let index = flip.index(damaged.len());
+            damaged[index] = byte;
         }
         for bytes in [noise, damaged] {
             read_as::<pb::WriteProvisionalRequest, ProvisionalBatch>(&bytes);
@@ -308,7 +308,7 @@ proptest! {
 }
 
 #[test]
-fn a_fault_names_its_field() {
+fn a_conversion_error_names_its_field() {
     let without = |change: fn(&mut pb::WriteProvisionalRequest)| {
         let write = pb::Write { at: None, operation: None, ..pb::Write::default() };
         let branch = BranchId { stream: SourceTabletId(1), opened: OpId::new(1, 1) };
@@ -331,7 +331,7 @@ fn a_fault_names_its_field() {
     assert_eq!(without(|_| ()), missing("write.operation"));
 }
 
-/// A tablet that answers every call with this error.
+/// A tablet that fails every call with this error.
 struct Refusing(TabletError);
 
 #[async_trait]
@@ -339,7 +339,7 @@ impl TabletLeader for Refusing {
     async fn announce(&self, _: &str, _: ReplicaTabletId, _: Epoch) -> Result<Announced, TabletError> {
         Err(self.0.clone())
     }
-    async fn announce_puller(&self, _: SourceTabletId, _: Epoch, _: Epoch) -> Result<StreamMark, TabletError> {
+    async fn announce_puller(&self, _: SourceTabletId, _: Epoch, _: Epoch) -> Result<StreamWatermark, TabletError> {
         Err(self.0.clone())
     }
     async fn write_provisional(&self, _: ProvisionalBatch) -> Result<Stored, TabletError> {
@@ -377,7 +377,7 @@ async fn listen() -> (TcpListener, String) {
     (listener, url)
 }
 
-/// The address of a server with one tablet, "r0", that answers every call with this error.
+/// Starts a server with one tablet, "r0", that fails every call with this error. Returns its address.
 async fn refusing(error: TabletError) -> String {
     let (listener, url) = listen().await;
     let tablets = ServedTablets::from([("r0".to_owned(), Arc::new(Refusing(error)) as Arc<dyn TabletLeader>)]);
@@ -386,8 +386,8 @@ async fn refusing(error: TabletError) -> String {
 }
 
 #[tokio::test]
-async fn every_call_gives_the_tablets_own_error_back() {
-    let error = TabletError::OutOfOrder { held: OpId::new(1, 2), follows: OpId::new(3, 4) };
+async fn every_call_returns_the_tablets_error() {
+    let error = TabletError::OutOfOrder { stored: OpId::new(1, 2), follows: OpId::new(3, 4) };
     let tablet = GrpcTablet::new(&refusing(error.clone()).await, "r0").unwrap();
     let (stream, epoch) = (SourceTabletId(1), Epoch(1));
     let mut any = proptest::test_runner::TestRunner::deterministic();
@@ -406,21 +406,21 @@ async fn every_call_gives_the_tablets_own_error_back() {
 }
 
 #[tokio::test]
-async fn another_name_is_refused_with_the_names_that_there_are() {
-    let url = refusing(TabletError::Fenced { held: Epoch(1) }).await;
+async fn an_unknown_tablet_error_lists_the_known_names() {
+    let url = refusing(TabletError::Fenced { epoch: Epoch(1) }).await;
     let error = GrpcTablet::new(&url, "r7").unwrap().sync().await.unwrap_err();
     assert_eq!(error, TabletError::Refused("no tablet is named \"r7\" here, only r0".to_owned().into()));
 }
 
 #[tokio::test]
-async fn a_server_that_is_gone_leaves_the_outcome_open() {
+async fn an_unreachable_server_is_indeterminate() {
     let (listener, url) = listen().await;
     drop(listener);
     let error = GrpcTablet::new(&url, "r0").unwrap().sync().await.unwrap_err();
-    assert!(matches!(&error, TabletError::Indeterminate(why) if why.message.contains(&url)), "{error}");
+    assert!(matches!(&error, TabletError::Indeterminate(reason) if reason.message.contains(&url)), "{error}");
 }
 
-/// A copied row with a key of so many bytes.
+/// Returns a copy batch with one row, whose key has this many bytes.
 fn copied_row(bytes: usize) -> CopyBatch {
     CopyBatch {
         stream: SourceTabletId(1),
@@ -429,28 +429,28 @@ fn copied_row(bytes: usize) -> CopyBatch {
         at_source_time: false,
         last: true,
         follows: None,
-        seen: Seen::default(),
+        seen: XidSnapshot::default(),
         schema: TableSchema { table: TableId(1), name: "public.a".to_owned(), version: 1, columns: Vec::new() },
         rows: vec![(Key(vec![0; bytes].into()), Row::default())],
     }
 }
 
 #[tokio::test]
-async fn a_row_above_other_messages_arrives() {
-    let fenced = TabletError::Fenced { held: Epoch(1) };
+async fn a_row_larger_than_the_usual_message_limit_arrives() {
+    let fenced = TabletError::Fenced { epoch: Epoch(1) };
     let tablet = GrpcTablet::new(&refusing(fenced.clone()).await, "r0").unwrap();
     assert_eq!(tablet.copy_rows(copied_row(GRPC_MESSAGE_BYTES_MAX + 1)).await, Err(fenced));
 }
 
 #[tokio::test]
-async fn a_batch_above_a_message_is_refused_before_it_is_sent() {
-    let url = refusing(TabletError::Fenced { held: Epoch(1) }).await;
+async fn an_oversized_batch_is_rejected_before_it_is_sent() {
+    let url = refusing(TabletError::Fenced { epoch: Epoch(1) }).await;
     let error = GrpcTablet::new(&url, "r0").unwrap().copy_rows(copied_row(GRPC_ROWS_BYTES_MAX)).await.unwrap_err();
-    assert!(matches!(&error, TabletError::Refused(why) if why.message.contains("above the 1140850688")), "{error}");
+    assert!(matches!(&error, TabletError::Refused(reason) if reason.message.contains("above the 1140850688")), "{error}");
 }
 
 #[tokio::test]
-async fn an_address_that_is_none_is_said_at_once() {
+async fn an_invalid_address_is_rejected_immediately() {
     for url in ["https://10.0.0.1:7000", "http://10.0.0.1", "no address"] {
         let error = GrpcTablet::new(url, "r0").unwrap_err().to_string();
         assert!(error.contains(url) && error.contains("http://HOST:PORT"), "{error}");
@@ -458,7 +458,7 @@ async fn an_address_that_is_none_is_said_at_once() {
     assert!(GrpcTablet::new("10.0.0.1:7000", "r0").is_ok(), "as people write an address");
 }
 
-/// A tablet behind the service and its client is a tablet.
+/// A tablet behind the service and its client must pass the conformance suite.
 mod conformance {
     use super::*;
     use crate::tablet::conformance::{Rig, tablet_conformance};
@@ -466,7 +466,7 @@ mod conformance {
     use crate::tablet::memory::{self, MemoryStore};
     use std::time::Duration;
 
-    /// A server of its own thread and runtime, for as long as the client lives.
+    /// Runs a server on its own thread and runtime, for as long as the client exists.
     fn rig() -> Rig {
         let store = MemoryStore::default();
         Rig::new(move || {
@@ -482,10 +482,10 @@ mod conformance {
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
             };
-            // The client's runtime waits for this thread, so its connection would not end while the server drains.
+            // The client's runtime blocks on this thread, so its connection would not close during a graceful shutdown.
             let server = async move {
                 tokio::select! {
-                    ended = serve(TcpListener::from_std(listener).unwrap(), tablets, None, std::future::pending()) => ended.unwrap(),
+                    result = serve(TcpListener::from_std(listener).unwrap(), tablets, None, std::future::pending()) => result.unwrap(),
                     () = unused => (),
                 }
             };

@@ -1,32 +1,32 @@
-//! What a replica server refuses or cannot do now: what it means, and how to fix it.
+//! Errors of a replica server: their classification and their remedies.
 
 use crate::postgres::{Failure, quote};
 use crate::problem::{Kind, Problem, Server};
 use crate::tablet::TabletError;
-use crate::tablet::postgres::tables::shape::TableShape;
+use crate::tablet::postgres::tables::info::TableInfo;
 use std::sync::Arc;
 
-/// What the server did not say, but was told of it: a row that is needed is not there. PostgreSQL's code for "no data".
+/// PostgreSQL's SQLSTATE for "no data". untorn raises it itself when a required row is missing.
 pub(crate) const NO_ROW: &str = "02000";
 
-/// untorn's own code for a TRUNCATE of a table that several sources write to.
+/// untorn's own SQLSTATE for a TRUNCATE of a table that several sources write to.
 pub(crate) const SHARED_TRUNCATE: &str = "UN002";
 
-/// untorn's own code for a table without a primary key that Citus has distributed.
+/// untorn's own SQLSTATE for a table without a primary key that Citus has distributed.
 pub(crate) const DISTRIBUTED_WITHOUT_KEY: &str = "UN003";
 
-/// Whether the error passes, or is fixed at the server: then the statement is tried again and again.
+/// Whether the error is temporary or has to be fixed on the server. Such a statement is retried indefinitely.
 fn is_transient(code: &str) -> bool {
     ["", "25006", "55P03", "57P01", "57P02", "57P03", "28P01", "28000", "57014", "40001", "40P01", "55006"]
         .contains(&code)
         || ["08", "53", "58", "XX"].iter().any(|class| code.starts_with(class))
 }
 
-/// What a server's error means, as far as that can be told without asking the server.
+/// Converts a server error to a problem, as far as that is possible without querying the server.
 pub(crate) fn problem(failure: &Failure, server: &Server, role: &str) -> Problem {
     let Failure { code, message, origin } = failure;
     let unavailable = |what: &str| server.problem(Kind::ReplicaUnavailable, format!("{what}{message}"));
-    let coded = format!("{message} (SQLSTATE {code})");
+    let with_sqlstate = format!("{message} (SQLSTATE {code})");
     match code.as_str() {
         "" => unavailable("no connection: "),
         "25006" => unavailable("the server is read-only: "),
@@ -36,22 +36,22 @@ pub(crate) fn problem(failure: &Failure, server: &Server, role: &str) -> Problem
         "28P01" | "28000" => unavailable("the server rejected the login: ")
             .with_remedy("check the user, the password in the URL, password_file or PGPASSFILE, and pg_hba.conf"),
         "57014" | "40001" | "40P01" | "55006" => unavailable(""),
-        code if is_transient(code) => server.problem(Kind::ReplicaUnavailable, coded),
+        code if is_transient(code) => server.problem(Kind::ReplicaUnavailable, with_sqlstate),
         "42501" if ["check_enable_rls", "ExecWithCheckOptions"].contains(&&*origin.routine) => {
             server.problem(Kind::ReplicaPrivilege, message).with_sql(format!("ALTER ROLE {} BYPASSRLS;", quote(role)))
         }
         "42501" => server.problem(Kind::ReplicaPrivilege, message).with_sql(grants(role)),
-        _ => server.problem(Kind::RowRefused, coded),
+        _ => server.problem(Kind::RowRefused, with_sqlstate),
     }
 }
 
-/// The same, as the tablet answers it.
+/// Converts a server error to the error that the tablet returns.
 pub(crate) fn tablet_error(failure: &Failure, server: &Server, role: &str) -> TabletError {
     let problem = problem(failure, server, role);
     if is_transient(&failure.code) { TabletError::Indeterminate(problem) } else { TabletError::Refused(problem) }
 }
 
-/// The rights that a role needs at a replica server. Other schemas than `public` are named by whoever looks at the tables.
+/// Returns the SQL that grants the privileges a role needs on a replica server. Schemas other than `public` are covered by the code that examines the tables.
 #[must_use]
 pub fn grants(role: &str) -> String {
     let role = quote(role);
@@ -68,7 +68,7 @@ pub fn grants(role: &str) -> String {
     )
 }
 
-/// What the server said, and to which statement.
+/// A server error and the statement that caused it.
 #[derive(Debug, Clone)]
 pub struct StatementError {
     pub failure: Failure,
@@ -77,22 +77,21 @@ pub struct StatementError {
 
 #[derive(Debug)]
 pub(crate) struct RefusedCopy {
-    pub(crate) shape: Arc<TableShape>,
+    pub(crate) shape: Arc<TableInfo>,
     pub(crate) failure: Failure,
-    /// Where an enum lacks a label: the types and texts among which it is.
+    /// If an enum lacks a label: the types and values among which to look for it.
     pub(crate) values: (Vec<String>, Vec<String>),
 }
 
-/// Why a group was not applied. The server's transaction is rolled back then, or its outcome is unknown and the session
-/// of no further use.
+/// Why a group was not applied. The server transaction is then rolled back, or its outcome is unknown and the session is unusable.
 #[derive(Debug)]
 pub(crate) enum ReplicaError {
     Tablet(TabletError),
-    /// The server said so, to a statement.
+    /// The server rejected a statement.
     Server(StatementError),
-    /// The server said so to rows of a copy. They are no transaction's, so nobody can skip them.
+    /// The server rejected rows of a copy. They belong to no transaction, so they cannot be skipped.
     Copy(Box<RefusedCopy>),
-    /// The progress row is not where it was, or somebody else's.
+    /// The progress row has an unexpected position or another owner.
     ProgressMoved,
 }
 
@@ -114,7 +113,7 @@ impl From<StatementError> for ReplicaError {
     }
 }
 
-/// Whether the server refused rows, so that the one is to be found.
+/// Whether the server refused the data itself, so that the offending row should be searched for.
 pub(crate) fn is_refusal(failure: &Failure) -> bool {
     !is_transient(&failure.code) && failure.code != "42501"
 }

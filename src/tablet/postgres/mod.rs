@@ -1,77 +1,41 @@
-//! PostgreSQL as the replica: a server that people read with any client, and that is never torn.
+//! PostgreSQL as the replica: a server that users can read with any client, and that never exposes a torn transaction.
 //!
-//! # What its readers see
+//! # What readers see
 //!
-//! They read the target tables with psql and know nothing of untorn, so there is no read point to fix for them. They see
-//! whole transactions at one moment because they are written so: **a group of decisions becomes one transaction of the
-//! server's**, together with the row of `untorn.progress` that says how far the server is. At any moment the server shows
-//! the source's transactions up to one position of the transaction log, which under `release = "ordered"` is a consistent
-//! cut. A position is never divided: what one entry of the log decides becomes visible together.
+//! Readers query the target tables directly and know nothing about untorn, so they have no read point. They get atomic transactions and a consistent snapshot from the way the data is written: **a group of decisions becomes one server transaction**, together with the row in `untorn.progress` that records the server's position. At any time the server contains the source's transactions up to one position of the transaction log, which under `release = "ordered"` is a consistent cut. A position is never split: everything that one log entry decides becomes visible together.
 //!
-//! # The way of a write
+//! # The path of a write
 //!
-//! 1. **Staged** ([`crate::tablet::engine`]). Provisional records, chunks and the rows of initial copies are stored in the
-//!    data folder by the rules, the formats and the barrier of an embedded tablet. So a write that was acknowledged to the
-//!    source is durable here, and a server that is down costs disk, not memory.
-//! 2. **Decided.** Decisions come in log order. Before the first safe point they are applied here, beside the copied rows;
-//!    the first cut (`copies`) brings what that came to in one transaction, so that nobody sees half a copy.
-//! 3. **Merged** (`rows`). A group of transactions, as many as change about [`crate::limits::REPLICA_GROUP_ROWS`] rows, comes
-//!    to the last write of each key; nobody can see the steps between. Large transactions go in runs of
-//!    [`crate::limits::REPLICA_RUN_BYTES`] within one transaction of the server's, so that memory stays bounded.
-//! 4. **Applied** (`statements`). Deletes; whole rows; and updates of rows whose large values were not sent: each a statement over
-//!    arrays sorted by key. Whole rows go by COPY where all are new, by UPDATE where all are there, and otherwise by upsert.
-//!    `session_replication_role = replica` keeps triggers and foreign keys from acting twice. Where a unique index refuses one, the
-//!    whole group is done again, with its keys deleted first: values may have moved between rows. While the server works, the next
-//!    run is prepared, or the first one of the next group.
-//!    A large transaction is written while it still comes in, in a session beside this one. Where triggers or rules of
-//!    the server's fire, every change is carried out by itself, in the source's order.
-//! 5. **Copies** (`copies`) of tables that are added, or copied again, while people read: staged beside what they see, and put in
-//!    their place with the group that ends at that moment.
-//! 6. **Forgotten** (`apply`). Once the server's commit is durable, the staged records are deleted, beside its next work.
-//!    Where commits do not wait for the disk, they are durable once the server has flushed its WAL beyond them, which it does
-//!    by itself; only a server that has nothing else to do is asked to.
+//! 1. **Staged** ([`crate::tablet::engine`]). Provisional records, chunks and the rows of initial copies are stored in the data directory, with the same rules, formats and syncs as in an embedded tablet. A write that was acknowledged to the source is therefore durable here, and an unavailable server costs disk space, not memory.
+//! 2. **Decided.** Decisions arrive in log order. Before the first safe point they are applied in the staging store, on top of the copied rows. The first cut (`copies`) then transfers the result in one transaction, so no reader sees a partial copy.
+//! 3. **Merged** (`rows`). A group of transactions that changes about [`crate::limits::REPLICA_GROUP_ROWS`] rows is reduced to the last write of each key; the intermediate states are never visible. Large transactions are sent in runs of [`crate::limits::REPLICA_RUN_BYTES`] within one server transaction, so that memory use stays bounded.
+//! 4. **Applied** (`statements`). Deletes, complete rows, and updates of rows whose large values were not sent each become one statement over arrays sorted by key. Complete rows are written with COPY if all are new, with UPDATE if all exist, and otherwise with an upsert. `session_replication_role = replica` prevents triggers and foreign keys from firing a second time. If a unique index rejects a row, the whole group is retried with its keys deleted first, because values may have moved between rows. While the server executes one run, the next run (or the first run of the next group) is prepared. A large transaction is written in a separate session while it is still arriving. If the server's triggers or rules fire on a table, each change is executed individually, in the source's order.
+//! 5. **Copies** (`copies`) of tables that are added or recopied while the replica is in use are staged invisibly, and swapped in by the group that ends at their log position.
+//! 6. **Cleaned up** (`apply`). Once the server's commit is durable, the staged records are deleted, concurrently with the server's next work. An asynchronous commit is durable once the server has flushed its WAL past it, which it does on its own; only an idle server is asked to flush.
 //!
 //! # Recovery
 //!
-//! The UPDATE of the progress row compares log, epoch and position, and sets the position, in every
-//! transaction, so a repetition changes no row and nothing is applied twice. After a crash of this process the staged
-//! records and the decisions are still there; whatever the server's position covers is skipped, whole transactions at a
-//! time. After an answer to COMMIT was lost, the position says whether it happened (rule "known outcome"). With
-//! `synchronous_commit = false` a crash of the server takes back its last commits *and* its position with them, and the
-//! staged records are kept until the server has flushed its WAL beyond them.
+//! In every transaction, the UPDATE of the progress row compares log, epoch and position, and sets the new position. A repeated transaction therefore matches no row, and nothing is applied twice. After a crash of this process, the staged records and the decisions still exist, and the transactions that the server's position covers are skipped. If the response to COMMIT is lost, the position shows whether the commit happened (rule "known outcome"). With `synchronous_commit = false`, a server crash loses its last commits *and* the position with them, so the staged records are retained until the server has flushed its WAL past them.
 //!
-//! A crash of the server empties its UNLOGGED tables: those are copied again.
+//! A server crash empties its UNLOGGED tables, which are then copied again.
 //!
-//! A new owner ends the backend of the one before, which the progress row names, and raises the epoch there; a transaction of
-//! an older epoch finds no row to update and changes nothing (rule "fencing"). A server that is bound to another log is refused by name.
+//! A new owner terminates the previous owner's backend, which the progress row identifies, and raises the epoch in that row. A transaction with an older epoch finds no row to update and changes nothing (rule "fencing"). A server that is bound to another log is rejected with an explicit error.
 //!
-//! **A lost data folder means a new copy**, as with embedded tablets: it holds the transaction log too, and
-//! what was acknowledged to the source would not come again.
+//! **Losing the data directory requires a new copy**, as with embedded tablets: it also contains the transaction log, and the source does not resend what was acknowledged.
 //!
 //! # Several servers
 //!
-//! Each table is on one server ([`servers`]), or its rows are sharded over several by their key ([`servers::sharding`]). Staging,
-//! merging and recovery are as with one; only the last step differs: the servers' transactions of a group are a
-//! **release** (`sessions::release`), prepared at all of them, decided by an entry of the transaction log
-//! ([`super::Releases`]), and then committed at all. All progress rows move with it, so they agree whenever no release
-//! is on its way. Whoever opens the sessions ends the old owner's backends and resolves what is prepared *before* it
-//! takes the progress row, which a prepared transaction holds. A failure before the decision is asked for rolls the
-//! release back everywhere; after it all sessions are given up, and opening them again does what the log says.
+//! Each table is on one server ([`servers`]), or its rows are sharded over several by key ([`servers::sharding`]). Staging, merging and recovery work as with one server; only the last step differs. The servers' transactions for a group form a **joint commit** (`sessions::joint_commit`): they are prepared on all servers, decided by an entry in the transaction log ([`super::JointCommitLog`]), and then committed on all. Every progress row advances with it, so the rows agree whenever no joint commit is in progress. Opening the sessions terminates the previous owner's backends and resolves prepared transactions *before* it takes over the progress row, which a prepared transaction keeps locked. A failure before the decision is requested rolls the joint commit back everywhere. After a later failure all sessions are dropped, and reopening them applies the outcome in the log.
 //!
-//! # What is refused
+//! # Refused rows
 //!
-//! A row that the server refuses (`apply::find_refused`) stops the replica there, with the transaction, the table, the key, the statement
-//! and PostgreSQL's words. It is tried again when the cause is mended, and skipped only when somebody says so; then the
-//! skip is kept in `untorn.skipped`, in the transaction that goes past it. A server that is away, read-only, full or locked
-//! is waited for.
+//! A row that the server refuses (`apply::find_refused`) stops the replica at that point. The error names the transaction, table, key and statement, and includes PostgreSQL's message. The row is retried until the cause is fixed, and is skipped only on an operator's request. The skip is then recorded in `untorn.skipped`, by the transaction that advances past it. If a server is unreachable, read-only, out of space or blocked by a lock, untorn waits for it.
 //!
-//! Sequences are not moved: PostgreSQL sends nothing of them. TRUNCATE empties the whole table, whichever source server sent it, and is refused where
-//! several servers write to the table.
+//! Sequences are not advanced, because PostgreSQL does not replicate them. TRUNCATE empties the whole table, whichever source server sent it, and is refused if several source servers write to the table.
 //!
-//! # Folders
+//! # Modules
 //!
-//! This file calls `apply`, `apply` calls `copies` and `checks`, and all of them call `state`. None calls back. Below them are
-//! `sessions`, `statements`, `tables` and `rows`, which know nothing of the tablet.
+//! This file calls `apply`, `apply` calls `copies` and `checks`, and all of them call `state`, never the other way around. Below them are `sessions`, `statements`, `tables` and `rows`, which do not depend on the tablet.
 
 mod apply;
 mod checks;
@@ -98,7 +62,7 @@ use crate::tablet::schema::ReplicaSchema;
 use crate::tablet::store::Store;
 use crate::tablet::{
     Announced, Applied, ApplyBatch, ChunkBatch, CopyBatch, DropChunks, FillRequest, LogBinding, ProvisionalBatch,
-    ReadPage, ReadRequest, Releases, SkipEffects, Stored, StreamMark, TabletError, TabletLeader, TabletSnapshot,
+    ReadPage, ReadRequest, JointCommitLog, SkipEffects, Stored, StreamWatermark, TabletError, TabletLeader, TabletSnapshot,
     TabletStats,
 };
 use async_trait::async_trait;
@@ -119,33 +83,33 @@ impl<S: Store> TabletLeader for PostgresTablet<S> {
         if server.owner.as_ref() != Some(&owner) {
             *server = ServerState { owner: Some(owner.clone()), ..ServerState::default() };
         }
-        let mut session = self.session(&mut server).await?;
+        let mut session = self.take_sessions(&mut server).await?;
         let owned = session.is_owned(&owner).await;
         match owned {
             Ok(true) => server.session = Some(session),
-            // The next session says who it is, or what is the matter.
-            Ok(false) => server.session = Some(self.session(&mut server).await?),
+            // Opening a new session either takes the server over again or reports why it cannot.
+            Ok(false) => server.session = Some(self.take_sessions(&mut server).await?),
             Err(failure) => return Err(tablet_error(&failure, session.label(), session.role())),
         }
-        let told = self.staging.applied_at_server().await?;
-        if server.progress.position < told {
+        let durable_position = self.staging.applied_at_server().await?;
+        if server.progress.position < durable_position {
             let message = format!(
-                "the server has applied the log up to {} only, but was durably at {told}: it lost what it had committed, \
+                "the server has applied the log up to {} only, but was durably at {durable_position}: it lost what it had committed, \
                  perhaps by being restored",
                 server.progress.position
             );
             let label = self.servers.targets().next().map(Target::label).unwrap_or_default();
             return Err(TabletError::Refused(label.problem(Kind::ReplicaLost, message)));
         }
-        server.unforgotten.clear();
-        // An answer may have been lost to what showed another part.
-        self.find_hidden(server.progress.position);
-        server.copied = Some(server.progress.position);
-        // What it was still to answer is older than this.
-        (server.forgetting, server.forgotten) = (None, announced.applied);
-        server.heard = announced.heard;
-        server.copying = self.staging.is_copying().await?;
-        self.shown.send_replace(server.visible_position());
+        server.awaiting_cleanup.clear();
+        // The response to a commit that changed the visible table parts may have been lost.
+        self.refresh_hidden_parts(server.progress.position);
+        server.copies_applied_at = Some(server.progress.position);
+        // The result of a cleanup that is still pending is older than this.
+        (server.cleanup, server.cleaned_up) = (None, announced.applied);
+        server.received = announced.received;
+        server.is_copying = self.staging.is_copying().await?;
+        self.visible.send_replace(server.visible_position());
         Ok(announced)
     }
 
@@ -154,7 +118,7 @@ impl<S: Store> TabletLeader for PostgresTablet<S> {
         stream: SourceTabletId,
         owner: Epoch,
         puller: Epoch,
-    ) -> Result<StreamMark, TabletError> {
+    ) -> Result<StreamWatermark, TabletError> {
         let mark = self.staging.announce_puller(stream, owner, puller).await?;
         self.large_transactions.puller_restarted(stream);
         Ok(mark)
@@ -163,25 +127,25 @@ impl<S: Store> TabletLeader for PostgresTablet<S> {
     async fn write_provisional(&self, batch: ProvisionalBatch) -> Result<Stored, TabletError> {
         let adopted = adoptions(&batch);
         let stored = self.staging.write_provisional(batch).await?;
-        self.large_transactions.adopted(adopted);
+        self.large_transactions.on_adopted(adopted);
         Ok(stored)
     }
 
     async fn stage_chunk(&self, chunk: ChunkBatch) -> Result<(), TabletError> {
-        let of = (chunk.stream, chunk.connection, chunk.xid);
+        let streamed = (chunk.stream, chunk.connection, chunk.xid);
         let (number, writes, follows) = (chunk.number, chunk.writes.len(), chunk.follows);
         self.staging.stage_chunk(chunk).await?;
-        self.large_transactions.staged(of, number, writes, follows);
+        self.large_transactions.on_chunk_staged(streamed, number, writes, follows);
         Ok(())
     }
 
     async fn drop_chunks(&self, drop: DropChunks) -> Result<(), TabletError> {
-        self.large_transactions.dropped(&drop);
+        self.large_transactions.on_chunks_dropped(&drop);
         self.staging.drop_chunks(drop).await
     }
 
     async fn fill(&self, request: FillRequest) -> Result<Row, TabletError> {
-        // Asked only where a row moves to another tablet; within this one the server's row is what it is filled from.
+        // Only called when a row moves to another tablet. Within this tablet, unchanged cells are filled from the server's row.
         self.staging.fill(request).await
     }
 
@@ -191,21 +155,21 @@ impl<S: Store> TabletLeader for PostgresTablet<S> {
 
     async fn apply(&self, batch: ApplyBatch) -> Result<Applied, TabletError> {
         let mut server = self.server.lock().await;
-        server.admit(batch.owner)?;
-        if batch.follows != server.heard {
-            return Err(TabletError::HeardOther { heard: server.heard, follows: batch.follows });
+        server.check_epoch(batch.owner)?;
+        if batch.follows != server.received {
+            return Err(TabletError::ApplyOutOfOrder { received: server.received, follows: batch.follows });
         }
         self.await_rows(&batch.awaited);
         let through = batch.through;
         let applied = self.apply_to(&mut server, batch).await;
-        // What was applied before a failure is told again after it, and known then.
+        // After a failure the caller resends the batch, and the decisions that were already applied are recognized then.
         applied?;
-        (server.heard, server.refused) = (through, None);
-        self.shown.send_replace(server.visible_position());
+        (server.received, server.refused) = (through, None);
+        self.visible.send_replace(server.visible_position());
         if server.progress.started && self.options.synchronous_commit {
             server.note_durable();
         }
-        Ok(Applied { heard: through, applied: server.forgotten })
+        Ok(Applied { received: through, applied: server.cleaned_up })
     }
 
     async fn read(&self, _request: ReadRequest) -> Result<ReadPage, TabletError> {
@@ -213,7 +177,7 @@ impl<S: Store> TabletLeader for PostgresTablet<S> {
     }
 
     async fn sync(&self) -> Result<Applied, TabletError> {
-        self.sync_and_forget().await
+        self.sync_and_clean_up().await
     }
 
     async fn binding(&self) -> Result<Option<LogBinding>, TabletError> {
@@ -226,37 +190,37 @@ impl<S: Store> TabletLeader for PostgresTablet<S> {
 
     async fn skip(&self, transaction: TransactionId) -> Result<SkipEffects, TabletError> {
         let mut server = self.server.lock().await;
-        self.give_up(&mut server, transaction).await
+        self.mark_to_skip(&mut server, transaction).await
     }
 
-    fn release_through(&self, releases: Arc<dyn Releases>) {
-        self.set_releases(releases);
+    fn set_joint_commit_log(&self, releases: Arc<dyn JointCommitLog>) {
+        self.set_commit_log(releases);
     }
 
-    fn name_streams(&self, names: &[(SourceTabletId, String)]) {
-        *self.names.lock() = names.iter().cloned().collect();
+    fn set_stream_names(&self, names: &[(SourceTabletId, String)]) {
+        *self.stream_names.lock() = names.iter().cloned().collect();
     }
 
-    async fn work_ahead(&self) {
+    async fn run_background_work(&self) {
         let early = OptionFuture::from((self.servers.targets().count() == 1).then(|| self.write_large_transactions()));
-        tokio::join!(early, self.drop_copied(), self.notice_crashes());
+        tokio::join!(early, self.clean_up_copies(), self.watch_for_crashes());
     }
 
     async fn position_table(&self) -> Option<Result<Box<dyn PositionTable>, String>> {
-        let mut shown = self.shown.subscribe();
-        shown.wait_for(|shown| *shown > LogPosition::default()).await.ok()?;
+        let mut visible = self.visible.subscribe();
+        visible.wait_for(|shown| *shown > LogPosition::default()).await.ok()?;
         let applied = async {
             let server = self.server.lock().await;
-            // After the server lost commits, `shown` is too high until it is announced to again.
-            let is_current = server.visible_position() >= *self.shown.borrow();
+            // After the server has lost commits, `visible` is too high until the next announcement.
+            let is_current = server.visible_position() >= *self.visible.borrow();
             Some((server.owner.clone().filter(|_| is_current)?, server.progress.position))
         };
-        let opened = PositionSessions::open(self.servers.targets().collect(), applied, shown).await;
+        let opened = PositionSessions::open(self.servers.targets().collect(), applied, visible).await;
         Some(opened.map(|sessions| -> Box<dyn PositionTable> { Box::new(sessions) }))
     }
 
-    fn shows(&self, position: LogPosition) -> bool {
-        *self.shown.borrow() >= position
+    fn is_visible_through(&self, position: LogPosition) -> bool {
+        *self.visible.borrow() >= position
     }
 
     fn schema(&self) -> Option<&dyn ReplicaSchema> {
@@ -267,19 +231,19 @@ impl<S: Store> TabletLeader for PostgresTablet<S> {
         false
     }
 
-    fn is_shown(&self) -> bool {
-        *self.shown.borrow() > LogPosition::default()
+    fn is_readable(&self) -> bool {
+        *self.visible.borrow() > LogPosition::default()
     }
 
     fn emptied_tables(&self) -> Vec<String> {
         self.incomplete.emptied().into_values().collect()
     }
 
-    async fn other_emptied(&self, known: &[String]) -> Vec<String> {
-        self.incomplete.other_emptied_tables(known).await
+    async fn wait_for_emptied_change(&self, known: &[String]) -> Vec<String> {
+        self.incomplete.wait_for_emptied_change(known).await
     }
 
-    async fn freeze(
+    async fn snapshot(
         &self,
         table: TableSchema,
         at: LogPosition,

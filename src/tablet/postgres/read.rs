@@ -1,12 +1,12 @@
-//! Reading a table at the moment that the server shows: one transaction that sees one snapshot, as it comes.
+//! Reads a table as it is currently visible on the servers: one transaction with one snapshot per server, streamed.
 
 use super::error::tablet_error;
 use super::sessions::citus;
 use super::state::PostgresTablet;
-use super::tables::catalogue::rows_at;
+use super::tables::catalog::read_relation_expr;
 use super::tables::names::quoted;
 use crate::limits::READ_WAIT_MS;
-use crate::postgres::{Sql, citus_version, copied, one_of, quote, settings};
+use crate::postgres::{Sql, citus_version, copy_text, key_condition, quote, settings};
 use crate::record::{Cell, HybridTime, Key, LogPosition, Row, SourceTabletId, TableSchema};
 use crate::tablet::store::Store;
 use crate::tablet::{TabletError, TabletSnapshot, VersionedRow};
@@ -18,12 +18,12 @@ use std::pin::Pin;
 use std::time::{Duration, Instant};
 use tokio_postgres::CopyOutStream;
 
-/// Rows that are handed on at once, or a few more.
+/// The number of rows per page, which may be slightly exceeded.
 const PAGE_ROWS: usize = 500;
-/// Servers that were met in the middle of a release are looked at again after this: they commit within milliseconds.
-const AGAIN_AFTER: Duration = Duration::from_millis(3);
+/// The delay before retrying servers that were in the middle of a joint commit. They commit within milliseconds.
+const RETRY_DELAY: Duration = Duration::from_millis(3);
 
-/// A moment of one table at one server.
+/// A snapshot of one table on one server.
 struct ServerSnapshot {
     sql: Sql,
     label: crate::problem::Server,
@@ -31,22 +31,22 @@ struct ServerSnapshot {
     schema: TableSchema,
     position: LogPosition,
     select: String,
-    /// Its rows, once they come, and the beginning of one that is cut.
+    /// The stream of rows, once it has started. `partial` is an incomplete line from it.
     copy: Option<Pin<Box<CopyOutStream>>>,
     partial: BytesMut,
-    is_over: bool,
+    is_finished: bool,
 }
 
 impl<S: Store> PostgresTablet<S> {
-    /// Freezes a table once the server is at a log position.
+    /// Takes a snapshot of a table once the server has reached a log position.
     pub(super) async fn snapshot_table(
         &self,
         schema: TableSchema,
         at: LogPosition,
         keys: Option<&[Key]>,
     ) -> Result<Box<dyn TabletSnapshot>, TabletError> {
-        let mut shown = self.shown.subscribe();
-        let waited = tokio::time::timeout(Duration::from_millis(READ_WAIT_MS), shown.wait_for(|shown| *shown >= at));
+        let mut visible = self.visible.subscribe();
+        let waited = tokio::time::timeout(Duration::from_millis(READ_WAIT_MS), visible.wait_for(|shown| *shown >= at));
         let position = match waited.await {
             Ok(Ok(position)) => *position,
             _ => {
@@ -54,7 +54,7 @@ impl<S: Store> PostgresTablet<S> {
                     format!(
                         "{}: it has applied the log up to {} and {at} was waited for; status says why",
                         self.servers.label(),
-                        *self.shown.borrow()
+                        *self.visible.borrow()
                     )
                     .into(),
                 ));
@@ -65,38 +65,38 @@ impl<S: Store> PostgresTablet<S> {
         let key = schema.columns.iter().zip(&columns).filter(|(column, _)| column.key);
         let key: Vec<String> = key.map(|(_, quoted)| quoted.clone()).collect();
         let order = if key.is_empty() { String::new() } else { format!(" ORDER BY {}", key.join(", ")) };
-        let only = keys.map_or_else(String::new, |keys| format!(" WHERE {}", one_of(&key, keys)));
+        let filter = keys.map_or_else(String::new, |keys| format!(" WHERE {}", key_condition(&key, keys)));
         let (columns, table) = (columns.join(", "), quoted(&schema.name));
-        let (mut moments, mut holder) = (Vec::new(), None);
+        let (mut per_server, mut lock_session) = (Vec::new(), None);
         for target in sharding.servers().iter().filter_map(|server| self.servers.targets().nth(*server)) {
             let (label, role) = (target.label(), target.user().to_owned());
             let failed = |failure| tablet_error(&failure, &label, &role);
-            // As the source's texts are.
-            let mut sql = target.sql_with(&[settings::IN_FULL]).await.map_err(failed)?;
+            // Use the same text form as on the source.
+            let mut sql = target.sql_with(&[settings::QUALIFIED_NAMES]).await.map_err(failed)?;
             if keys.is_some() {
                 let compared = schema.columns.iter().filter(|column| column.key).map(|column| &column.name[..]);
-                settings::compare(&mut sql, &table, &compared.collect::<Vec<_>>()).await.map_err(failed)?;
+                settings::add_operator_schemas(&mut sql, &table, &compared.collect::<Vec<_>>()).await.map_err(failed)?;
             }
             if citus_version(&mut sql).await.map_err(failed)?.is_some() {
-                citus::hold_commits(holder.insert(target.sql().await.map_err(failed)?)).await.map_err(failed)?;
+                citus::block_commits(lock_session.insert(target.sql().await.map_err(failed)?)).await.map_err(failed)?;
             }
-            let rows = rows_at(&mut sql, &table).await.map_err(failed)?;
-            let select = format!("SELECT {columns} FROM {rows}{only}{order}");
+            let relation = read_relation_expr(&mut sql, &table).await.map_err(failed)?;
+            let select = format!("SELECT {columns} FROM {relation}{filter}{order}");
             let (schema, copy, partial) = (schema.clone(), None, BytesMut::new());
-            moments.push(ServerSnapshot { sql, label, role, schema, position, select, copy, partial, is_over: false });
+            per_server.push(ServerSnapshot { sql, label, role, schema, position, select, copy, partial, is_finished: false });
         }
         let deadline = Instant::now() + Duration::from_millis(READ_WAIT_MS);
         loop {
-            let shown = try_join_all(moments.iter_mut().map(ServerSnapshot::begin)).await?;
-            if shown.windows(2).all(|two| two[0] == two[1]) {
-                let mut snapshots = ServerSnapshots { moments: moments.into(), first: None };
-                if holder.is_some() {
-                    // Citus has read all shards before it sends a row: from then on commits need not wait.
+            let positions = try_join_all(per_server.iter_mut().map(ServerSnapshot::begin)).await?;
+            if positions.windows(2).all(|pair| pair[0] == pair[1]) {
+                let mut snapshots = ServerSnapshots { per_server: per_server.into(), first: None };
+                if lock_session.is_some() {
+                    // Citus reads all shards before it sends the first row, so commits need not be blocked after that.
                     snapshots.first = Some(snapshots.next().await?);
                 }
                 return Ok(Box::new(snapshots));
             }
-            // Some had committed a release, and others not yet: their moments are not one.
+            // Only some servers had committed a joint commit, so their snapshots are inconsistent.
             if Instant::now() > deadline {
                 return Err(TabletError::Indeterminate(
                     format!(
@@ -107,15 +107,15 @@ impl<S: Store> PostgresTablet<S> {
                     .into(),
                 ));
             }
-            tokio::time::sleep(AGAIN_AFTER).await;
-            try_join_all(moments.iter_mut().map(ServerSnapshot::end)).await?;
+            tokio::time::sleep(RETRY_DELAY).await;
+            try_join_all(per_server.iter_mut().map(ServerSnapshot::end)).await?;
         }
     }
 }
 
-/// One moment of a table at every server that has rows of it.
+/// A consistent snapshot of a table on all servers that store rows of it.
 struct ServerSnapshots {
-    moments: VecDeque<ServerSnapshot>,
+    per_server: VecDeque<ServerSnapshot>,
     /// Rows that were read ahead.
     first: Option<Vec<VersionedRow>>,
 }
@@ -126,9 +126,9 @@ impl TabletSnapshot for ServerSnapshots {
         if let Some(rows) = self.first.take() {
             return Ok(rows);
         }
-        while let Some(moment) = self.moments.front_mut() {
-            match moment.next().await? {
-                rows if rows.is_empty() => self.moments.pop_front(),
+        while let Some(snapshot) = self.per_server.front_mut() {
+            match snapshot.next().await? {
+                rows if rows.is_empty() => self.per_server.pop_front(),
                 rows => return Ok(rows),
             };
         }
@@ -137,18 +137,18 @@ impl TabletSnapshot for ServerSnapshots {
 }
 
 impl ServerSnapshot {
-    /// Begins a snapshot, and answers which position of the log it shows.
+    /// Starts the snapshot and returns the log position that it contains.
     async fn begin(&mut self) -> Result<Option<String>, TabletError> {
         let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SELECT position FROM untorn.progress";
         self.sql.text(begin).await.map_err(|failure| tablet_error(&failure, &self.label, &self.role))
     }
 
     async fn end(&mut self) -> Result<(), TabletError> {
-        let ended = self.sql.text("ROLLBACK").await;
-        ended.map(|_| ()).map_err(|failure| tablet_error(&failure, &self.label, &self.role))
+        let result = self.sql.text("ROLLBACK").await;
+        result.map(|_| ()).map_err(|failure| tablet_error(&failure, &self.label, &self.role))
     }
 
-    /// The next rows; none once all of them came. They are copied, because a database without an encoding holds any bytes.
+    /// Returns the next rows, or none at the end. It uses COPY, because a `SQL_ASCII` database can contain arbitrary bytes.
     async fn next(&mut self) -> Result<Vec<VersionedRow>, TabletError> {
         let failed = |failure| tablet_error(&failure, &self.label, &self.role);
         let copy = match &mut self.copy {
@@ -159,27 +159,27 @@ impl ServerSnapshot {
             }
         };
         let mut rows = Vec::new();
-        while rows.len() < PAGE_ROWS && !self.is_over {
-            let piece = self.sql.next_copied(copy).await.map_err(failed)?;
-            self.is_over = piece.is_none();
-            for line in copied::lines(&mut self.partial, piece.unwrap_or_default()) {
-                rows.push(row(&self.schema, self.position, &line)?);
+        while rows.len() < PAGE_ROWS && !self.is_finished {
+            let fragment = self.sql.next_copy_data(copy).await.map_err(failed)?;
+            self.is_finished = fragment.is_none();
+            for line in copy_text::lines(&mut self.partial, fragment.unwrap_or_default()) {
+                rows.push(parse_row(&self.schema, self.position, &line)?);
             }
         }
         Ok(rows)
     }
 }
 
-/// A row from a line of a copy.
-fn row(schema: &TableSchema, position: LogPosition, line: &Bytes) -> Result<VersionedRow, TabletError> {
-    let cells = copied::cells(line, schema.columns.len()).map_err(|cause| TabletError::Indeterminate(cause.into()))?;
-    let of_key = schema.columns.iter().zip(&cells).filter(|(column, _)| column.key);
-    let key = Key::from_columns(of_key.map(|(_, cell)| match cell {
+/// Parses a row from a line of COPY output.
+fn parse_row(schema: &TableSchema, position: LogPosition, line: &Bytes) -> Result<VersionedRow, TabletError> {
+    let cells = copy_text::cells(line, schema.columns.len()).map_err(|cause| TabletError::Indeterminate(cause.into()))?;
+    let key_cells = schema.columns.iter().zip(&cells).filter(|(column, _)| column.key);
+    let key = Key::from_columns(key_cells.map(|(_, cell)| match cell {
         Cell::Text(text) => &text[..],
         Cell::Null | Cell::Unchanged => &[],
     }));
     let row = Row { schema_version: schema.version, cells };
-    // The server keeps no commit times and no streams.
+    // The server stores neither commit times nor streams.
     let (time, stream) = (HybridTime::MIN, SourceTabletId::default());
     Ok(VersionedRow { key, row: Some(row), time, position, stream })
 }

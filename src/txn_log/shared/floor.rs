@@ -1,12 +1,12 @@
-//! What `untorn bench log` compares an engine with: its client's requests, without the log around them.
+//! The baseline of `untorn bench log`: an engine's raw requests, without the log logic around them.
 
-use super::format::{Blob, BlobOf, Manifest};
+use super::format::{Blob, BlobOwner, Manifest};
 use super::store::{LogStore, contended};
 use crate::record::LogPosition;
 use crate::txn_log::{LogError, SharedConfig};
 use bytes::Bytes;
 
-/// Writes bytes that are no entries. The log is of no use afterwards.
+/// Writes raw bytes that are not valid entries. The log is unusable afterward.
 pub(crate) struct Floor {
     store: Box<dyn LogStore>,
     manifest: Manifest,
@@ -18,21 +18,21 @@ impl Floor {
         Ok(Self { store: super::store(config)?, manifest: Manifest::empty(), parts: 0 })
     }
 
-    /// Learns what others have written, so that no timed request has to.
+    /// Loads the current state, so that no timed request has to.
     pub(crate) async fn catch_up(&mut self) -> Result<(), LogError> {
         self.manifest = self.store.load().await?.0.ok_or_else(contended)?;
         Ok(())
     }
 
-    /// The requests that the engine's rule needs.
+    /// Sends the requests that a fenced append needs.
     pub(crate) async fn fenced_write(&mut self, position: LogPosition, bytes: Bytes) -> Result<(), LogError> {
         self.store.append(&self.manifest, position, bytes).await?.then_some(()).ok_or_else(contended)
     }
 
-    /// One durable write under no condition, which the next trim removes.
+    /// Performs one unconditional durable write, which the next trim removes.
     pub(crate) async fn plain_write(&mut self, bytes: Bytes) -> Result<(), LogError> {
         self.parts += 1;
-        let blob = Blob { of: BlobOf::Entry(0), digest: 0, parts: self.parts };
+        let blob = Blob { owner: BlobOwner::Entry(0), digest: 0, parts: self.parts };
         self.store.put_part(&blob.part_name(self.parts), bytes).await
     }
 }

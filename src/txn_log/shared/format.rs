@@ -1,4 +1,4 @@
-//! What a shared log stores, whatever the engine. Every value carries a mark, a version byte and a checksum.
+//! The storage format of a shared log, common to all engines. Every value has a magic prefix, a version byte and a checksum.
 
 use crate::record::codec;
 use crate::record::{Epoch, LogPosition};
@@ -10,29 +10,29 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 use std::ops::Range;
 
-/// Tells somebody else's data from a newer version's.
-const MARK: &[u8] = b"unto";
+/// Distinguishes foreign data from data written by a newer version.
+const MAGIC: &[u8] = b"unto";
 const FORMAT_VERSION: u8 = 1;
 
-/// All that is known of a log but its entries. A takeover, a snapshot and a trim each replace it; an append does not.
+/// A log's metadata. Every takeover, snapshot and trim replaces it; an append does not.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Manifest {
     pub(super) log_id: String,
-    /// One above that of the manifest which it replaces; the first is 1.
+    /// One higher than the version of the manifest that it replaces; the first is 1.
     pub(super) version: u64,
     pub(super) epoch: Epoch,
     pub(super) owner: String,
-    /// Drawn by whoever asked for the epoch, who knows by it whether a rival of the same name has won.
-    pub(super) claim: u64,
+    /// A random value chosen by the process that requested the epoch. It tells that process whether it won, or a competitor with the same name did.
+    pub(super) nonce: u64,
     pub(super) trimmed: LogPosition,
     pub(super) snapshot: Option<(LogPosition, Blob)>,
 }
 
 impl Manifest {
-    /// What stands for an empty place. It is never stored.
+    /// The placeholder for a log that does not exist yet. It is never stored.
     pub(super) fn empty() -> Self {
         let Head { log_id, epoch, trimmed, .. } = Head::create();
-        Self { log_id, version: 0, epoch, owner: String::new(), claim: 0, trimmed, snapshot: None }
+        Self { log_id, version: 0, epoch, owner: String::new(), nonce: 0, trimmed, snapshot: None }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -47,34 +47,34 @@ impl Manifest {
         (self.epoch, self.owner)
     }
 
-    /// The names of parts that neither it nor any later manifest needs: so even a fenced owner may remove them.
+    /// Returns the name ranges of parts that neither this nor any later manifest needs. Even a fenced owner may remove them.
     pub(super) fn obsolete_parts(&self) -> [Range<String>; 2] {
-        let snapshot = self.snapshot.map_or(0, |(_, blob)| blob.of.number());
+        let snapshot = self.snapshot.map_or(0, |(_, blob)| blob.owner.number());
         [
-            BlobOf::Entry(0).name()..BlobOf::Entry(self.trimmed.next().0).name(),
-            BlobOf::Snapshot(0).name()..BlobOf::Snapshot(snapshot).name(),
+            BlobOwner::Entry(0).name()..BlobOwner::Entry(self.trimmed.next().0).name(),
+            BlobOwner::Snapshot(0).name()..BlobOwner::Snapshot(snapshot).name(),
         ]
     }
 }
 
-/// Bytes that are stored in parts, before the entry or manifest that makes them count.
+/// Data stored in parts, which are written before the entry or manifest that commits them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Blob {
-    pub(super) of: BlobOf,
-    /// In each part's name: a repeated write takes no more room, and a rival's write replaces nothing.
+    pub(super) owner: BlobOwner,
+    /// Included in each part's name, so that a repeated write needs no extra space and a competing write overwrites nothing.
     pub(super) digest: u64,
     pub(super) parts: usize,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) enum BlobOf {
-    /// With its position.
+pub(super) enum BlobOwner {
+    /// The entry at this position.
     Entry(u64),
-    /// With the version of the first manifest that names it.
+    /// A snapshot, identified by the version of the first manifest that refers to it.
     Snapshot(u64),
 }
 
-impl BlobOf {
+impl BlobOwner {
     fn number(self) -> u64 {
         let (Self::Entry(number) | Self::Snapshot(number)) = self;
         number
@@ -90,7 +90,7 @@ impl BlobOf {
 
 impl Blob {
     pub(super) fn part_name(&self, index: usize) -> String {
-        format!("{}-{:016x}-{index}", self.of.name(), self.digest)
+        format!("{}-{:016x}-{index}", self.owner.name(), self.digest)
     }
 }
 
@@ -112,18 +112,18 @@ pub(super) enum EntryBody {
 }
 
 pub(super) fn encode<T: Serialize>(value: &T) -> Result<Bytes, LogError> {
-    let mut bytes = MARK.to_vec();
-    codec::encode_behind(FORMAT_VERSION, value, &mut bytes).map_err(|error| LogError::Damaged(error.to_string()))?;
+    let mut bytes = MAGIC.to_vec();
+    codec::encode_into(FORMAT_VERSION, value, &mut bytes).map_err(|error| LogError::Damaged(error.to_string()))?;
     Ok(bytes.into())
 }
 
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, LogError> {
-    let bytes = bytes.strip_prefix(MARK).ok_or_else(foreign)?;
+    let bytes = bytes.strip_prefix(MAGIC).ok_or_else(not_a_log)?;
     codec::decode(FORMAT_VERSION, bytes).map_err(|error| LogError::Damaged(error.to_string()))
 }
 
-pub(super) fn foreign() -> LogError {
-    LogError::Unfit("it holds something that is not a whole transaction log; write another log.name".into())
+pub(super) fn not_a_log() -> LogError {
+    LogError::Unusable("it holds something that is not a whole transaction log; write another log.name".into())
 }
 
 #[cfg(test)]
@@ -132,7 +132,7 @@ mod tests {
 
     #[test]
     fn golden_bytes() {
-        let blob = Blob { of: BlobOf::Snapshot(2), digest: 9, parts: 1 };
+        let blob = Blob { owner: BlobOwner::Snapshot(2), digest: 9, parts: 1 };
         let (epoch, position) = (Epoch(3), LogPosition(5));
         let snapshot = Some((position, blob));
         let manifest = Manifest {
@@ -140,7 +140,7 @@ mod tests {
             version: 2,
             epoch,
             owner: "o".into(),
-            claim: 4,
+            nonce: 4,
             trimmed: position,
             snapshot,
         };

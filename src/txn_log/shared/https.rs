@@ -1,4 +1,4 @@
-//! Connections for HTTP and gRPC clients, with untorn's one TLS provider.
+//! Connectors for HTTP and gRPC clients that use untorn's single TLS provider.
 
 use super::store::unavailable;
 use crate::access::ThirdPartyTls;
@@ -10,13 +10,13 @@ use std::time::Duration;
 
 pub(super) type WebConnector = HttpsConnector<HttpConnector>;
 
-/// It uses TLS where the URL says `https`, and asks for this protocol there.
+/// Creates a connector that uses TLS for `https` URLs, and requests `protocol` through ALPN.
 pub(super) fn connector(tls: Option<&ThirdPartyTls>, protocol: &str) -> Result<WebConnector, LogError> {
     let mut tcp = HttpConnector::new();
     tcp.enforce_http(false);
     tcp.set_nodelay(true);
     tcp.set_connect_timeout(Some(Duration::from_millis(GRPC_CONNECT_MS)));
-    let mut tls = tls.map_or_else(ThirdPartyTls::trusting_nobody, ThirdPartyTls::load).map_err(unavailable)?;
+    let mut tls = tls.map_or_else(ThirdPartyTls::without_roots, ThirdPartyTls::load).map_err(unavailable)?;
     tls.alpn_protocols = vec![protocol.into()];
     Ok((tcp, tls).into())
 }

@@ -1,8 +1,6 @@
-//! The log at a server that several machines reach.
+//! Transaction logs on a server that several machines can reach.
 //!
-//! [`SharedLog`] keeps the rules, once for all engines. An engine is a [`LogStore`]: it replaces a small manifest by
-//! compare-and-set, and stores an entry only while that manifest's epoch is the highest. No engine holds a lock between two
-//! requests, so an owner that is frozen or cut off is in nobody's way.
+//! [`SharedLog`] implements the rules once for all engines. An engine is a [`LogStore`]: it replaces a small manifest by compare-and-set, and stores an entry only while that manifest's epoch is the highest. No engine holds a lock between requests, so a frozen or disconnected owner never blocks another process.
 
 #[cfg(feature = "etcd")]
 mod etcd;
@@ -38,6 +36,6 @@ fn store(config: &SharedConfig) -> Result<Box<dyn LogStore>, LogError> {
         #[cfg(feature = "kafka")]
         SharedConfig::Kafka(config) => Ok(Box::new(kafka::KafkaStore::new(config))),
         #[allow(unreachable_patterns, reason = "a build may have every engine")]
-        other => Err(LogError::Unfit(format!("{other}: the engine is not in this build"))),
+        other => Err(LogError::Unusable(format!("{other}: the engine is not in this build"))),
     }
 }

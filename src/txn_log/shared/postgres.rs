@@ -1,15 +1,13 @@
-//! The PostgreSQL engine: four tables in a schema of their own.
+//! The PostgreSQL engine: four tables in a dedicated schema.
 //!
-//! An append locks the head's row in its own statement (`FOR SHARE`), and a takeover updates that row. So an append either
-//! commits before the takeover does, or waits and then finds another manifest. A mere comparison would see the old row, and
-//! store an entry after the next owner has read the log's end. Every statement is a transaction of its own.
+//! An append locks the head row within its statement (`FOR SHARE`), and a takeover updates that row. An append therefore either commits before the takeover, or waits and then finds a different manifest. Without the lock, it could compare against the old row and store an entry after the next owner has read the log's end. Every statement runs in its own transaction.
 
-use super::format::{Manifest, decode, encode, foreign};
-use super::store::{CHECK_ADDRESS, LogStore, timed, unavailable};
-use crate::limits::{LOG_LOCK_MS, LOG_RACES, LOG_REQUEST_MS};
+use super::format::{Manifest, decode, encode, not_a_log};
+use super::store::{CHECK_ADDRESS, LogStore, with_timeout, unavailable};
+use crate::limits::{LOG_LOCK_MS, LOG_RACE_ATTEMPTS, LOG_REQUEST_MS};
 use crate::postgres::{Failure, Sql, Target, quote};
 use crate::record::LogPosition;
-use crate::txn_log::{LogError, LogWatch, PostgresLogConfig, Watched};
+use crate::txn_log::{LogError, LogWatch, PostgresLogConfig, WatchState};
 use async_trait::async_trait;
 use bytes::Bytes;
 use std::collections::btree_map::{BTreeMap, Entry};
@@ -17,7 +15,7 @@ use std::ops::RangeInclusive;
 use tokio_postgres::types::{FromSql, ToSql};
 use tokio_postgres::{Row, Statement};
 
-/// `epoch` and `owner` repeat the manifest's, for people. Values live for minutes, so compressing them does not pay.
+/// `epoch` and `owner` duplicate the manifest's fields in human-readable form. Values live only for minutes, so compression is not worthwhile.
 const TABLES: &str = r#"
     CREATE TABLE head (id int PRIMARY KEY CHECK (id = 1), epoch bigint NOT NULL, owner text NOT NULL, manifest bytea NOT NULL);
     CREATE TABLE entry (position bigint PRIMARY KEY, value bytea NOT NULL);
@@ -26,36 +24,36 @@ const TABLES: &str = r#"
     ALTER TABLE entry ALTER value SET STORAGE EXTERNAL;
     ALTER TABLE part ALTER value SET STORAGE EXTERNAL"#;
 
-/// No row without the schema.
+/// Returns no row if the schema does not exist.
 const FIND_TABLES: &str = "
     SELECT has_schema_privilege(n.oid, 'USAGE'),
            (SELECT count(*) FROM pg_class WHERE relnamespace = n.oid AND relname IN ('head', 'entry', 'part', 'heartbeat'))
     FROM pg_namespace n WHERE nspname = $1";
 
-/// The entry before it is looked for, because a server that was failed over to may lack it.
+/// Requires the preceding entry to exist, because the server may have lost it in a failover.
 const APPEND: &str = "
     INSERT INTO entry SELECT $1::bigint, $2 FROM (SELECT FROM head WHERE id = 1 AND manifest = $3 FOR SHARE) AS owned
     WHERE $1 - 1 = $4::bigint OR EXISTS (SELECT FROM entry WHERE position = $1 - 1)
     ON CONFLICT DO NOTHING RETURNING true";
 
-/// A statement keeps its locks until the last bytes of its request arrive, and those of an owner that is cut off never do.
-const END_STALLED: &str = "
+/// Terminates stalled sessions. A statement keeps its locks until the last bytes of its request arrive, which never happens if the owner is disconnected.
+const TERMINATE_STALLED: &str = "
     SELECT pg_terminate_backend(pid) FROM pg_locks l JOIN pg_stat_activity a USING (pid)
     WHERE l.relation = ANY ('{head,entry,part,heartbeat}'::regclass[]) AND l.mode <> 'AccessShareLock'
       AND a.datname = current_database() AND a.application_name = 'untorn' AND a.wait_event_type = 'Client'";
 
-const DURABLE: &str = "
+const FORCE_DURABLE_COMMIT: &str = "
     SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') IN ('off', 'local')";
 
 const LOCK_NOT_AVAILABLE: &str = "55P03";
-const CHECK_RIGHTS: &str = "let the user own the schema: CREATE SCHEMA … AUTHORIZATION …";
+const PRIVILEGES_REMEDY: &str = "let the user own the schema: CREATE SCHEMA … AUTHORIZATION …";
 
 type Arguments<'a> = &'a [&'a (dyn ToSql + Sync)];
 
 pub(super) struct PostgresStore {
     target: Target,
     schema: String,
-    /// Taken for each request, so one that fails or is given up leaves none.
+    /// Taken out for each request, so a failed or cancelled request drops the session.
     session: Option<LogSession>,
     has_tables: bool,
 }
@@ -66,12 +64,12 @@ struct LogSession {
 }
 
 impl LogSession {
-    /// Runs a statement, and ends other sessions of this log that stall with a lock which it needs.
-    async fn insist(&mut self, text: &'static str, parameters: Arguments<'_>) -> Result<Vec<Row>, Failure> {
-        for _ in 1..LOG_RACES {
+    /// Runs a statement. On a lock timeout, terminates other sessions of this log that are stalled with locks, and retries.
+    async fn query_evicting_stalled(&mut self, text: &'static str, parameters: Arguments<'_>) -> Result<Vec<Row>, Failure> {
+        for _ in 1..LOG_RACE_ATTEMPTS {
             match self.query(text, parameters).await {
-                Err(failure) if failure.code == LOCK_NOT_AVAILABLE => self.query(END_STALLED, &[]).await?,
-                answer => return answer,
+                Err(failure) if failure.code == LOCK_NOT_AVAILABLE => self.query(TERMINATE_STALLED, &[]).await?,
+                result => return result,
             };
         }
         self.query(text, parameters).await
@@ -79,7 +77,7 @@ impl LogSession {
 
     async fn query(&mut self, text: &'static str, parameters: Arguments<'_>) -> Result<Vec<Row>, Failure> {
         let statement = match self.prepared.entry(text) {
-            Entry::Occupied(known) => known.into_mut(),
+            Entry::Occupied(cached) => cached.into_mut(),
             Entry::Vacant(new) => new.insert(self.sql.prepare(text).await?),
         };
         self.sql.query(statement, parameters).await
@@ -89,7 +87,7 @@ impl LogSession {
 impl PostgresStore {
     pub(super) fn new(config: &PostgresLogConfig) -> Result<Self, LogError> {
         let target = Target::parse("log", config.url.expose(), config.password_file.clone());
-        let target = target.map_err(|what| LogError::Unfit(format!("log.url: {what}")))?;
+        let target = target.map_err(|message| LogError::Unusable(format!("log.url: {message}")))?;
         Ok(Self { target, schema: config.schema.clone(), session: None, has_tables: false })
     }
 
@@ -102,14 +100,14 @@ impl PostgresStore {
             ("search_path", path.as_str()),
             ("lock_timeout", &lock),
             ("statement_timeout", &statement),
-            // A plan that was made for a table just trimmed must do for a full one.
+            // A plan created for a freshly trimmed table must also suit a full one.
             ("enable_seqscan", "off"),
             ("jit", "off"),
         ];
-        let mut sql = timed(Box::pin(self.target.sql_with(&settings))).await?.map_err(failed)?;
-        timed(sql.text(DURABLE)).await?.map_err(failed)?;
-        // What a standby shows is late, and would look like a log that has gone back.
-        if timed(sql.text("SELECT 1 WHERE pg_is_in_recovery()")).await?.map_err(failed)?.is_some() {
+        let mut sql = with_timeout(Box::pin(self.target.sql_with(&settings))).await?.map_err(to_log_error)?;
+        with_timeout(sql.text(FORCE_DURABLE_COMMIT)).await?.map_err(to_log_error)?;
+        // A standby lags, so the log would appear to have gone backward.
+        if with_timeout(sql.text("SELECT 1 WHERE pg_is_in_recovery()")).await?.map_err(to_log_error)?.is_some() {
             return Err(unavailable("the server is a standby; name the primary in log.url, or all servers"));
         }
         Ok(LogSession { sql, prepared: BTreeMap::new() })
@@ -117,10 +115,10 @@ impl PostgresStore {
 
     async fn query(&mut self, text: &'static str, parameters: Arguments<'_>) -> Result<Vec<Row>, LogError> {
         let mut session = self.session().await?;
-        let answer = timed(session.insist(text, parameters)).await?;
-        self.session = answer.is_ok().then_some(session);
-        self.has_tables &= answer.is_ok();
-        answer.map_err(failed)
+        let result = with_timeout(session.query_evicting_stalled(text, parameters)).await?;
+        self.session = result.is_ok().then_some(session);
+        self.has_tables &= result.is_ok();
+        result.map_err(to_log_error)
     }
 
     async fn has_tables(&mut self) -> Result<bool, LogError> {
@@ -129,10 +127,10 @@ impl PostgresStore {
             && let Some(row) = self.query(FIND_TABLES, &[&schema]).await?.first()
         {
             match (column::<bool>(row, 0)?, column::<i64>(row, 1)?) {
-                (false, _) => return Err(unavailable(format!("permission denied for the schema; {CHECK_RIGHTS}"))),
+                (false, _) => return Err(unavailable(format!("permission denied for the schema; {PRIVILEGES_REMEDY}"))),
                 (_, 0) => {}
                 (_, 4) => self.has_tables = true,
-                _ => return Err(foreign()),
+                _ => return Err(not_a_log()),
             }
         }
         Ok(self.has_tables)
@@ -142,15 +140,15 @@ impl PostgresStore {
         if self.has_tables().await? {
             return Ok(());
         }
-        // IF NOT EXISTS would need the right to create schemas also where this one is there.
+        // IF NOT EXISTS would require the privilege to create schemas even when this one exists.
         let schema = self.schema.clone();
-        let is_there = !self.query(FIND_TABLES, &[&schema]).await?.is_empty();
-        let create = if is_there { String::new() } else { format!("CREATE SCHEMA {};", quote(&schema)) };
+        let exists = !self.query(FIND_TABLES, &[&schema]).await?.is_empty();
+        let create = if exists { String::new() } else { format!("CREATE SCHEMA {};", quote(&schema)) };
         let script = format!("SET LOCAL lock_timeout = 0; {create} {TABLES}");
         let mut session = self.session().await?;
-        let created = timed(session.sql.text(&script)).await?;
-        // Another daemon may have come first.
-        if self.has_tables().await? { Ok(()) } else { created.map(drop).map_err(failed) }
+        let created = with_timeout(session.sql.text(&script)).await?;
+        // Another daemon may have created the tables first.
+        if self.has_tables().await? { Ok(()) } else { created.map(drop).map_err(to_log_error) }
     }
 }
 
@@ -161,7 +159,7 @@ impl LogStore for PostgresStore {
             return Ok((None, LogPosition(0)));
         }
         let load = "SELECT (SELECT manifest FROM head WHERE id = 1), coalesce((SELECT max(position) FROM entry), 0)";
-        let row = self.query(load, &[]).await?.pop().ok_or_else(foreign)?;
+        let row = self.query(load, &[]).await?.pop().ok_or_else(not_a_log)?;
         let manifest = column::<Option<&[u8]>>(&row, 0)?.map(decode).transpose()?;
         Ok((manifest, LogPosition(column::<i64>(&row, 1)?.cast_unsigned())))
     }
@@ -206,34 +204,34 @@ impl LogStore for PostgresStore {
         for names in manifest.obsolete_parts() {
             self.query("DELETE FROM part WHERE name >= $1 AND name < $2", &[&names.start, &names.end]).await?;
         }
-        // Autovacuum comes once a minute at best, and the tables would keep the size of a minute's appends.
+        // Autovacuum runs at most once a minute, so without this the tables would grow to a minute's worth of appends.
         self.query("VACUUM (SKIP_LOCKED, TRUNCATE false) entry, part", &[]).await.map(drop)
     }
 }
 
 #[async_trait]
 impl LogWatch for PostgresStore {
-    async fn look(&mut self) -> Result<Watched, LogError> {
-        let mut watched = Watched::default();
+    async fn poll(&mut self) -> Result<WatchState, LogError> {
+        let mut state = WatchState::default();
         if self.has_tables().await? {
             let both = "SELECT value, daemon FROM heartbeat UNION ALL SELECT manifest, NULL FROM head";
             for row in self.query(both, &[]).await? {
                 match column(&row, 1)? {
-                    Some(daemon) => drop(watched.heartbeats.insert(daemon, value(&row)?)),
-                    None => watched.owner = Some(decode::<Manifest>(&value(&row)?)?.into_owner()),
+                    Some(daemon) => drop(state.heartbeats.insert(daemon, value(&row)?)),
+                    None => state.owner = Some(decode::<Manifest>(&value(&row)?)?.into_owner()),
                 }
             }
         }
-        Ok(watched)
+        Ok(state)
     }
 
-    async fn beat(&mut self, daemon: &str, heartbeat: Bytes) -> Result<(), LogError> {
+    async fn put_heartbeat(&mut self, daemon: &str, heartbeat: Bytes) -> Result<(), LogError> {
         self.create_tables().await?;
         let upsert = "INSERT INTO heartbeat VALUES ($1, $2) ON CONFLICT (daemon) DO UPDATE SET value = $2";
         self.query(upsert, &[&daemon, &&heartbeat[..]]).await.map(drop)
     }
 
-    async fn forget(&mut self, daemon: &str) -> Result<(), LogError> {
+    async fn remove_heartbeat(&mut self, daemon: &str) -> Result<(), LogError> {
         if self.has_tables().await? {
             self.query("DELETE FROM heartbeat WHERE daemon = $1", &[&daemon]).await?;
         }
@@ -242,24 +240,24 @@ impl LogWatch for PostgresStore {
 }
 
 fn column<'a, T: FromSql<'a>>(row: &'a Row, index: usize) -> Result<T, LogError> {
-    row.try_get(index).map_err(|_| foreign())
+    row.try_get(index).map_err(|_| not_a_log())
 }
 
 fn value(row: &Row) -> Result<Bytes, LogError> {
     column(row, 0).map(Bytes::copy_from_slice)
 }
 
-fn failed(Failure { code, message, .. }: Failure) -> LogError {
-    let mend = match code.as_str() {
+fn to_log_error(Failure { code, message, .. }: Failure) -> LogError {
+    let remedy = match code.as_str() {
         "" => CHECK_ADDRESS,
         "28000" | "28P01" => "check the user in log.url, log.password_file and the server's pg_hba.conf",
         "3D000" => "create the database, or name another in log.url",
-        "42501" => CHECK_RIGHTS,
+        "42501" => PRIVILEGES_REMEDY,
         "53100" => "free some space at the server",
         "25006" => "let the database take writes",
         LOCK_NOT_AVAILABLE => "end the transaction that locks the log's tables (see pg_locks)",
-        "42703" => return foreign(),
+        "42703" => return not_a_log(),
         _ => return unavailable(message),
     };
-    unavailable(format!("{message}; {mend}"))
+    unavailable(format!("{message}; {remedy}"))
 }

@@ -1,4 +1,4 @@
-//! What a shared log needs of its server.
+//! The interface between a shared log and its server.
 
 use super::format::Manifest;
 use crate::limits::{LOG_ENTRY_OVERHEAD_BYTES, LOG_PART_BYTES, LOG_REQUEST_MS};
@@ -10,32 +10,30 @@ use std::fmt::Display;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-/// One engine's requests. Each call connects if it must. Whatever may pass is [`LogError::Unavailable`] here, also a write whose
-/// outcome is not known.
+/// One engine's requests. Each call connects if necessary. Every transient failure is [`LogError::Unavailable`] here, including a write whose outcome is unknown.
 #[async_trait]
 pub(super) trait LogStore: LogWatch {
-    /// The manifest and the highest position that holds an entry, both of one moment.
+    /// Returns the manifest and the highest position that has an entry, both as of the same point in time.
     async fn load(&mut self) -> Result<(Option<Manifest>, LogPosition), LogError>;
 
-    /// Replaces the manifest that was loaded last, if it is still there. From then on no entry of a lower epoch counts that the
-    /// next `load` does not show.
+    /// Replaces the most recently loaded manifest, if it is still current. From then on, an entry of a lower epoch is valid only if the next `load` includes it.
     async fn swap(&mut self, old: &Manifest, new: &Manifest) -> Result<bool, LogError>;
 
-    /// Stores an entry, if the manifest's epoch is the highest and the position is the next. `false`: it does not count.
+    /// Stores an entry, if the manifest's epoch is the highest and the position is the next one. Returns `false` if the entry is not part of the log.
     async fn append(&mut self, manifest: &Manifest, position: LogPosition, value: Bytes) -> Result<bool, LogError>;
 
-    /// Entries that `load` has shown, in order. It may stop early, and leaves out what is gone.
+    /// Returns entries that `load` has reported, in order. May stop early, and omits missing entries.
     async fn entries(&mut self, positions: RangeInclusive<u64>) -> Result<Vec<Bytes>, LogError>;
 
-    /// Stores a part durably. One name always has the same bytes.
+    /// Stores a part durably. A given name always has the same bytes.
     async fn put_part(&mut self, name: &str, bytes: Bytes) -> Result<(), LogError>;
 
     async fn part(&mut self, name: &str) -> Result<Option<Bytes>, LogError>;
 
-    /// Frees the room of trimmed entries and obsolete parts.
+    /// Deletes trimmed entries and obsolete parts to free their space.
     async fn sweep(&mut self, manifest: &Manifest) -> Result<(), LogError>;
 
-    /// The most bytes of a part, and of an entry that is not cut.
+    /// The maximum size in bytes of a part, and of an entry that is stored inline.
     fn part_bytes(&self) -> usize {
         LOG_PART_BYTES
     }
@@ -46,24 +44,24 @@ pub(super) trait LogStore: LogWatch {
     }
 }
 
-/// What to do about a server that is not reached.
+/// The remedy for an unreachable server.
 pub(super) const CHECK_ADDRESS: &str = "check its address in [log], and that the server runs";
 
-/// What to do about a connection that failed with these words.
+/// Returns the remedy for a connection that failed with this message.
 #[cfg(any(feature = "etcd", feature = "object-store", feature = "kafka"))]
-pub(super) fn mend_connection(said: &str) -> &'static str {
-    if said.to_lowercase().contains("certificate") { "check the certificates in log.tls" } else { CHECK_ADDRESS }
+pub(super) fn connection_remedy(message: &str) -> &'static str {
+    if message.to_lowercase().contains("certificate") { "check the certificates in log.tls" } else { CHECK_ADDRESS }
 }
 
-/// Gives a request up when the server is silent.
-pub(super) async fn timed<T>(request: impl Future<Output = T>) -> Result<T, LogError> {
-    let patience = Duration::from_millis(LOG_REQUEST_MS);
-    let answer = tokio::time::timeout(patience, request).await;
-    answer.map_err(|_| unavailable(format!("no answer in {patience:?}; {CHECK_ADDRESS}")))
+/// Fails a request if the server does not respond in time.
+pub(super) async fn with_timeout<T>(request: impl Future<Output = T>) -> Result<T, LogError> {
+    let limit = Duration::from_millis(LOG_REQUEST_MS);
+    let result = tokio::time::timeout(limit, request).await;
+    result.map_err(|_| unavailable(format!("no answer in {limit:?}; {CHECK_ADDRESS}")))
 }
 
-pub(super) fn unavailable(what: impl Display) -> LogError {
-    LogError::Unavailable(what.to_string())
+pub(super) fn unavailable(message: impl Display) -> LogError {
+    LogError::Unavailable(message.to_string())
 }
 
 pub(super) fn contended() -> LogError {

@@ -2,9 +2,9 @@ use super::*;
 use crate::txn_log::FaultRates;
 use crate::txn_log::conformance::{self, Storage};
 
-struct Folder(tempfile::TempDir);
+struct TempStorage(tempfile::TempDir);
 
-impl Storage for Folder {
+impl Storage for TempStorage {
     fn log(&self) -> Box<dyn TransactionLog> {
         Box::new(SledLog::new(self.0.path().join("log")))
     }
@@ -14,19 +14,19 @@ impl Storage for Folder {
     }
 }
 
-fn folder() -> Folder {
-    Folder(tempfile::tempdir().unwrap())
+fn temp_storage() -> TempStorage {
+    TempStorage(tempfile::tempdir().unwrap())
 }
 
 #[tokio::test]
 async fn conforms() {
-    conformance::run_all(folder, FaultRates::NONE, 0).await;
+    conformance::run_all(temp_storage, FaultRates::NONE, 0).await;
 }
 
 #[tokio::test]
 async fn conforms_behind_a_bad_network() {
     for seed in 1..=3 {
-        conformance::run_all(folder, FaultRates::MANY, seed).await;
+        conformance::run_all(temp_storage, FaultRates::MANY, seed).await;
     }
 }
 
@@ -41,9 +41,9 @@ fn golden_bytes() {
     assert_eq!(key(ENTRIES, 258, 3), [b'e', 0, 0, 0, 0, 0, 0, 1, 2, 0, 0, 0, 3]);
 }
 
-/// A log of five entries, the third of them in several parts.
-async fn five(folder: &Folder) {
-    let mut log = folder.log();
+/// Writes a log of five entries, the third of which has several parts.
+async fn write_five_entries(storage: &TempStorage) {
+    let mut log = storage.log();
     let epoch = log.open("first").await.unwrap().epoch;
     for at in 1..=5 {
         log.append(LogPosition(at), epoch, Bytes::from(vec![at as u8; if at == 3 { 10_000 } else { 10 }]))
@@ -52,25 +52,25 @@ async fn five(folder: &Folder) {
     }
 }
 
-/// Changes what is on disk behind the log's back, and opens it.
-async fn reopened_after(folder: &Folder, change: impl FnOnce(&Db)) -> Result<Opened, LogError> {
+/// Modifies the sled database directly, then opens the log.
+async fn reopened_after(storage: &TempStorage, change: impl FnOnce(&Db)) -> Result<Opened, LogError> {
     {
-        let db = open_sled(&folder.0.path().join("log")).unwrap();
+        let db = open_sled(&storage.0.path().join("log")).unwrap();
         change(&db);
         db.flush().unwrap();
     }
-    folder.log().open("second").await
+    storage.log().open("second").await
 }
 
 #[tokio::test]
-async fn a_torn_tail_is_cut() {
-    let folder = folder();
-    five(&folder).await;
+async fn a_torn_tail_is_truncated() {
+    let storage = temp_storage();
+    write_five_entries(&storage).await;
     let part =
         codec::encode(1, &EntryRecord { epoch: Epoch(1), parts: 3, bytes: Bytes::from_static(b"half") }).unwrap();
-    let opened = reopened_after(&folder, |db| drop(db.insert(key(ENTRIES, 6, 2), part).unwrap())).await.unwrap();
+    let opened = reopened_after(&storage, |db| drop(db.insert(key(ENTRIES, 6, 2), part).unwrap())).await.unwrap();
     assert_eq!(opened.last, LogPosition(5));
-    let mut log = folder.log();
+    let mut log = storage.log();
     let epoch = log.open("third").await.unwrap().epoch;
     log.append(LogPosition(6), epoch, Bytes::from_static(b"six")).await.unwrap();
     assert_eq!(log.read(LogPosition(6), 10).await.unwrap()[0].entry, "six");
@@ -93,42 +93,42 @@ async fn a_hole_and_damage_are_refused() {
         }),
         ("its head is missing", |db| drop(db.remove(HEAD).unwrap())),
         ("has been at p9", |db| {
-            let held = SnapshotRecord { number: 1, position: LogPosition(9), parts: 1 };
-            db.insert(SNAPSHOT, codec::encode(1, &held).unwrap()).unwrap();
+            let record = SnapshotRecord { number: 1, position: LogPosition(9), parts: 1 };
+            db.insert(SNAPSHOT, codec::encode(1, &record).unwrap()).unwrap();
         }),
     ];
-    for (words, change) in changes {
-        let folder = folder();
-        five(&folder).await;
-        let answer = reopened_after(&folder, change).await;
-        assert!(matches!(&answer, Err(LogError::Damaged(what)) if what.contains(words)), "{words}: {answer:?}");
+    for (expected, change) in changes {
+        let storage = temp_storage();
+        write_five_entries(&storage).await;
+        let result = reopened_after(&storage, change).await;
+        assert!(matches!(&result, Err(LogError::Damaged(message)) if message.contains(expected)), "{expected}: {result:?}");
     }
 }
 
 #[tokio::test]
-async fn a_second_owner_is_told_who_holds_the_folder() {
-    let folder = folder();
-    let mut first = folder.log();
+async fn a_second_open_names_the_current_owner() {
+    let storage = temp_storage();
+    let mut first = storage.log();
     first.open("applier one").await.unwrap();
-    let answer = folder.log().open("applier two").await;
+    let result = storage.log().open("applier two").await;
     assert!(
-        matches!(&answer, Err(LogError::Unavailable(what)) if what.contains("applier one (process ")),
-        "{answer:?}"
+        matches!(&result, Err(LogError::Unavailable(message)) if message.contains("applier one (process ")),
+        "{result:?}"
     );
 }
 
 #[tokio::test]
-async fn an_unfinished_file_of_sleds_own_is_no_obstacle() {
-    let folder = folder();
-    five(&folder).await;
-    fs::write(folder.0.path().join("log/snap.00000000000FFFFF.generating"), b"half").unwrap();
-    assert_eq!(folder.log().open("second").await.unwrap().last, LogPosition(5));
+async fn an_unfinished_sled_snapshot_file_is_ignored() {
+    let storage = temp_storage();
+    write_five_entries(&storage).await;
+    fs::write(storage.0.path().join("log/snap.00000000000FFFFF.generating"), b"half").unwrap();
+    assert_eq!(storage.log().open("second").await.unwrap().last, LogPosition(5));
 }
 
 #[tokio::test]
-async fn the_folder_stays_as_small_as_the_outstanding_work() {
-    let folder = folder();
-    let mut log = folder.log();
+async fn the_directory_stays_as_small_as_the_outstanding_work() {
+    let storage = temp_storage();
+    let mut log = storage.log();
     let epoch = log.open("first").await.unwrap().epoch;
     let entry =
         Bytes::from((0..16 << 10).map(|i: u32| (i.wrapping_mul(2_654_435_761) >> 24) as u8).collect::<Vec<_>>());
@@ -142,17 +142,17 @@ async fn the_folder_stays_as_small_as_the_outstanding_work() {
             log.trim(epoch, position).await.unwrap();
         }
     }
-    let dir = folder.0.path().join("log");
+    let dir = storage.0.path().join("log");
     let size = fs::metadata(dir.join("db")).unwrap().len();
     assert!(size < 32 << 20, "62 MiB were written, 4 MiB at a time were outstanding, and {size} bytes are kept");
     assert_eq!(fs::read_dir(dir.join("blobs")).unwrap().count(), 0, "sled never syncs these files");
 }
 
 #[tokio::test]
-async fn what_was_trimmed_goes_beside_later_appends_and_at_the_next_open() {
-    let folder = folder();
-    let held = || open_sled(&folder.0.path().join("log")).unwrap().scan_prefix([ENTRIES]).count();
-    let mut log = folder.log();
+async fn trimmed_entries_are_removed_by_later_appends_and_at_the_next_open() {
+    let storage = temp_storage();
+    let stored = || open_sled(&storage.0.path().join("log")).unwrap().scan_prefix([ENTRIES]).count();
+    let mut log = storage.log();
     let epoch = log.open("first").await.unwrap().epoch;
     let append = async |log: &mut Box<dyn TransactionLog>, at| {
         log.append(LogPosition(at), epoch, Bytes::from_static(b"entry")).await.unwrap();
@@ -167,23 +167,23 @@ async fn what_was_trimmed_goes_beside_later_appends_and_at_the_next_open() {
         append(&mut log, at).await;
     }
     drop(log);
-    assert_eq!(held(), 15 + 10 + 5, "each append removes three of the thirty");
-    let mut log = folder.log();
+    assert_eq!(stored(), 15 + 10 + 5, "each append removes three of the thirty");
+    let mut log = storage.log();
     assert_eq!(log.open("second").await.unwrap().last, LogPosition(45));
     drop(log);
-    assert_eq!(held(), 15);
+    assert_eq!(stored(), 15);
 }
 
 #[tokio::test]
 async fn a_flipped_bit_is_harmless_or_refused() {
-    let original = folder();
-    five(&original).await;
+    let original = temp_storage();
+    write_five_entries(&original).await;
     let data = fs::read(original.0.path().join("log/db")).unwrap();
     let used = data.iter().rposition(|byte| *byte != 0).unwrap();
     let mut refused = 0;
     for bit in (0..used * 8).step_by(used * 8 / 30) {
-        let damaged = folder();
-        five(&damaged).await;
+        let damaged = temp_storage();
+        write_five_entries(&damaged).await;
         let path = damaged.0.path().join("log/db");
         let mut data = fs::read(&path).unwrap();
         data[bit / 8] ^= 1 << (bit % 8);

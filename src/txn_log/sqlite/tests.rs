@@ -2,15 +2,15 @@ use super::*;
 use crate::txn_log::FaultRates;
 use crate::txn_log::conformance::{self, Storage};
 
-struct Folder(tempfile::TempDir);
+struct TempStorage(tempfile::TempDir);
 
-impl Folder {
+impl TempStorage {
     fn file(&self) -> PathBuf {
         self.0.path().join("log/log.sqlite")
     }
 }
 
-impl Storage for Folder {
+impl Storage for TempStorage {
     fn log(&self) -> Box<dyn TransactionLog> {
         Box::new(SqliteLog::new(self.file()))
     }
@@ -20,19 +20,19 @@ impl Storage for Folder {
     }
 }
 
-fn folder() -> Folder {
-    Folder(tempfile::tempdir().unwrap())
+fn temp_storage() -> TempStorage {
+    TempStorage(tempfile::tempdir().unwrap())
 }
 
 #[tokio::test]
 async fn conforms() {
-    conformance::run_all(folder, FaultRates::NONE, 0).await;
+    conformance::run_all(temp_storage, FaultRates::NONE, 0).await;
 }
 
 #[tokio::test]
 async fn conforms_behind_a_bad_network() {
     for seed in 1..=3 {
-        conformance::run_all(folder, FaultRates::MANY, seed).await;
+        conformance::run_all(temp_storage, FaultRates::MANY, seed).await;
     }
 }
 
@@ -47,8 +47,8 @@ fn golden_bytes() {
     assert_eq!(codec::encode(FORMAT_VERSION, &state).unwrap(), [1, 137, 195, 45, 72, 1, 1, 115]);
 }
 
-async fn five(folder: &Folder) {
-    let mut log = folder.log();
+async fn write_five_entries(storage: &TempStorage) {
+    let mut log = storage.log();
     let epoch = log.open("first").await.unwrap().epoch;
     for at in 1..=5 {
         log.append(LogPosition(at), epoch, Bytes::from(vec![at as u8; 10])).await.unwrap();
@@ -58,7 +58,7 @@ async fn five(folder: &Folder) {
 
 #[tokio::test]
 async fn a_hole_and_damage_are_refused() {
-    for (words, change) in [
+    for (expected, change) in [
         ("entry p2 is missing", "DELETE FROM entry WHERE position = 2"),
         ("entry p5: damaged: checksum", "UPDATE entry SET value = x'010000000002' WHERE position = 5"),
         ("its head is missing", "DELETE FROM head"),
@@ -68,31 +68,31 @@ async fn a_hole_and_damage_are_refused() {
         ("format version 2", "PRAGMA user_version = 2"),
         ("not a transaction log", "PRAGMA application_id = 7"),
     ] {
-        let folder = folder();
-        five(&folder).await;
-        Connection::open(folder.file()).unwrap().execute_batch(change).unwrap();
-        let answer = folder.log().open("second").await;
-        assert!(matches!(&answer, Err(LogError::Damaged(what)) if what.contains(words)), "{words}: {answer:?}");
+        let storage = temp_storage();
+        write_five_entries(&storage).await;
+        Connection::open(storage.file()).unwrap().execute_batch(change).unwrap();
+        let result = storage.log().open("second").await;
+        assert!(matches!(&result, Err(LogError::Damaged(message)) if message.contains(expected)), "{expected}: {result:?}");
     }
 }
 
 #[tokio::test]
 async fn another_kind_of_file_is_refused() {
-    let folder = folder();
-    std::fs::create_dir_all(folder.file().parent().unwrap()).unwrap();
-    std::fs::write(folder.file(), "no database at all, but long enough to have a header of one, were it one").unwrap();
-    assert!(matches!(folder.log().open("first").await, Err(LogError::Damaged(_))));
-    std::fs::remove_file(folder.file()).unwrap();
-    Connection::open(folder.file()).unwrap().execute_batch("CREATE TABLE accounts (id INTEGER)").unwrap();
+    let storage = temp_storage();
+    std::fs::create_dir_all(storage.file().parent().unwrap()).unwrap();
+    std::fs::write(storage.file(), "no database at all, but long enough to have a header of one, were it one").unwrap();
+    assert!(matches!(storage.log().open("first").await, Err(LogError::Damaged(_))));
+    std::fs::remove_file(storage.file()).unwrap();
+    Connection::open(storage.file()).unwrap().execute_batch("CREATE TABLE accounts (id INTEGER)").unwrap();
     assert!(
-        matches!(folder.log().open("first").await, Err(LogError::Damaged(what)) if what.contains("not a transaction log"))
+        matches!(storage.log().open("first").await, Err(LogError::Damaged(message)) if message.contains("not a transaction log"))
     );
 }
 
 #[tokio::test]
 async fn the_file_stays_as_small_as_the_outstanding_work() {
-    let folder = folder();
-    let mut log = folder.log();
+    let storage = temp_storage();
+    let mut log = storage.log();
     let epoch = log.open("first").await.unwrap().epoch;
     for at in 1..=2_000 {
         let position = LogPosition(at);
@@ -102,24 +102,24 @@ async fn the_file_stays_as_small_as_the_outstanding_work() {
             log.trim(epoch, position).await.unwrap();
         }
     }
-    let files = std::fs::read_dir(folder.file().parent().unwrap()).unwrap();
+    let files = std::fs::read_dir(storage.file().parent().unwrap()).unwrap();
     let size: u64 = files.map(|file| file.unwrap().metadata().unwrap().len()).sum();
     assert!(size < 8 << 20, "31 MiB were written, 1 MiB is outstanding, and {size} bytes are kept");
 }
 
-/// SQLite takes a damaged frame of its write-ahead file for the end of it.
+/// SQLite treats a corrupt frame in its WAL as the end of the WAL.
 #[tokio::test]
 async fn a_flipped_bit_in_the_journal_is_refused() {
-    let folder = folder();
-    let mut log = folder.log();
+    let storage = temp_storage();
+    let mut log = storage.log();
     let epoch = log.open("first").await.unwrap().epoch;
     for at in 1..=5 {
         log.append(LogPosition(at), epoch, Bytes::from(vec![at as u8; 5_000])).await.unwrap();
     }
-    // A copy of the files as a killed process leaves them.
-    let copy = self::folder();
+    // Copy the files in the state that a killed process would leave them in.
+    let copy = self::temp_storage();
     std::fs::create_dir_all(copy.file().parent().unwrap()).unwrap();
-    for file in std::fs::read_dir(folder.file().parent().unwrap()).unwrap().map(Result::unwrap) {
+    for file in std::fs::read_dir(storage.file().parent().unwrap()).unwrap().map(Result::unwrap) {
         std::fs::copy(file.path(), copy.file().with_file_name(file.file_name())).unwrap();
     }
     let journal = copy.0.path().join("log/log.sqlite-wal");
@@ -127,6 +127,6 @@ async fn a_flipped_bit_in_the_journal_is_refused() {
     let middle = data.len() * 3 / 4;
     data[middle] ^= 1;
     std::fs::write(&journal, data).unwrap();
-    let answer = copy.log().open("second").await;
-    assert!(matches!(&answer, Err(LogError::Damaged(what)) if what.contains("acknowledged is missing")), "{answer:?}");
+    let result = copy.log().open("second").await;
+    assert!(matches!(&result, Err(LogError::Damaged(message)) if message.contains("acknowledged is missing")), "{result:?}");
 }

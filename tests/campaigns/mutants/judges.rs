@@ -1,11 +1,10 @@
-//! Who judges what the simulator leaves alive.
+//! The checks that cover the mutants that survive the simulator.
 
 use serde_json::Value;
 use std::process::{Command, Stdio};
 
-/// Functions whose mutants the simulator is not to kill, because what they answer changes nothing that it could see: who
-/// judges them instead. Of what `cargo mutants` calls a mutant, the name ends with `in FUNCTION`, or names it as what is replaced.
-const JUDGED_ELSEWHERE: [(&str, &str); 42] = [
+/// Functions whose mutants the simulator is not expected to kill, because their results affect nothing that it observes, each with what covers them instead. `cargo mutants` gives a mutant a name that ends with `in FUNCTION` or names the function as being replaced.
+const EXEMPT_FUNCTIONS: [(&str, &str); 42] = [
     ("State::fence_laggard", "words of explain: unit tests and tests/it/postgres_waits.rs"),
     ("OpenFence::laggard", "words of explain: unit tests and tests/it/postgres_waits.rs"),
     ("Transaction::status", "words of status: the scripts, which show every status"),
@@ -29,33 +28,32 @@ const JUDGED_ELSEWHERE: [(&str, &str); 42] = [
     ("State::check_branch_commit", "refuses what no source says: the scripts"),
     ("State::check_split", "refuses what no source says: the scripts"),
     ("State::check_commit", "refuses what no source says: the scripts"),
-    ("State::names", "refuses what no source says: the scripts"),
+    ("State::covers", "refuses what no source says: the scripts"),
     ("check_positions", "refuses what no coordinator sends: unit tests of tablets in memory"),
     ("State::absent", "refuses a scan by name: tests/it/postgres_copies.rs"),
-    ("State::who_lacks", "words of explain: the scripts"),
+    ("State::awaited_stream", "words of explain: the scripts"),
     ("Missing::stream", "words of explain: the scripts"),
     ("Delivery::refusal", "words of explain: the scripts"),
     ("Coordinator::is_read_directly", "words of a message"),
     ("Window::positions", "figures of status: unit tests"),
     ("<impl fmt::Display for TransactionStatus>::fmt", "words of status: the scripts"),
     ("Truncations::switched_since", "of PostgreSQL replicas alone: unit tests of `engine::staging`"),
-    ("Shared<S>::record_after", "of PostgreSQL replicas alone: tests/it/replica_postgres.rs"),
+    ("Shared<S>::probe_record", "of PostgreSQL replicas alone: tests/it/replica_postgres.rs"),
     ("Runs::is_continued", "of PostgreSQL replicas alone: tests/it/replica_postgres.rs"),
-    ("Runs::continues", "of PostgreSQL replicas alone: tests/it/replica_postgres.rs"),
+    ("Runs::mark_continued", "of PostgreSQL replicas alone: tests/it/replica_postgres.rs"),
     ("StoredRecord<T>::len", "of PostgreSQL replicas alone: tests/it/replica_postgres.rs"),
-    ("Discovery::thin", "a bound on memory, which unit tests look at"),
+    ("Discovery::thin_out", "a bound on memory, which unit tests look at"),
     ("hash", "a worse hash is only slower"),
     ("Window::is_ordered", "an assertion that always holds"),
     ("Removals::check", "refuses what follows lost rows: unit tests of removals"),
-    ("RunBuilder::take", "which records stand in a run: unit tests of runs"),
+    ("RunBuilder::try_add", "which records stand in a run: unit tests of runs"),
     ("RunBuilder::write", "how large runs are: unit tests of runs"),
-    ("Runs::make_room", "when runs leave memory, and how much of one that is dissolved: unit tests of runs"),
-    ("Runs::shrink", "when memory is given back, and how much"),
+    ("Runs::evict", "when runs leave memory, and how much of one that is dissolved: unit tests of runs"),
+    ("Runs::finish_removal", "when memory is given back, and how much"),
 ];
 
-/// Single mutants that change nothing which the simulator could see, most of them only what something costs; each was looked at
-/// by itself.
-const LOOKED_AT: [(&str, &str); 25] = [
+/// Individual mutants that change nothing that the simulator observes; most affect only performance. Each was reviewed by hand.
+const EXEMPT_MUTANTS: [(&str, &str); 25] = [
     ("replace Runs::has -> bool with false", "a key that is not there is deleted, too"),
     ("replace Runs::keep_in_memory with ()", "runs are read from disk"),
     ("replace >= with < in Removals::standing", "what is remembered is looked for again"),
@@ -104,28 +102,28 @@ const LOOKED_AT: [(&str, &str); 25] = [
     ("replace && with || in State::fold_left", "discards what a stream that left wrote, which nobody sees"),
 ];
 
-/// Who judges a mutant instead of the simulator, or why nobody can.
-pub fn elsewhere(name: &str) -> Option<&'static str> {
-    let of = |function: &str| {
+/// If the simulator is not expected to kill a mutant, returns what covers it instead, or why nothing can.
+pub fn exemption(name: &str) -> Option<&'static str> {
+    let is_in = |function: &str| {
         let replaced = ["->", "with"].map(|then| format!("replace {function} {then} "));
         name.ends_with(&format!(" in {function}")) || replaced.iter().any(|replaced| name.contains(replaced))
     };
-    let functions = JUDGED_ELSEWHERE.iter().filter(|(function, _)| of(function));
-    let single = LOOKED_AT.iter().filter(|(mutant, _)| name.ends_with(mutant));
-    functions.chain(single).next().map(|(_, who)| *who)
+    let functions = EXEMPT_FUNCTIONS.iter().filter(|(function, _)| is_in(function));
+    let single = EXEMPT_MUTANTS.iter().filter(|(mutant, _)| name.ends_with(mutant));
+    functions.chain(single).next().map(|(_, reason)| *reason)
 }
 
-/// The tests of the core, by what their names hold.
+/// Name filters that select the tests of the core.
 const TESTS: [&str; 6] = ["coordinator", "flow", "mvcc", "scripts", "tablet::engine", "tablet::memory"];
-/// Seconds that all of them may take; without a mutant it is a few.
-const TESTED_WITHIN: &str = "180";
+/// The timeout for these tests, in seconds. Without a mutant they take a few seconds.
+const TEST_TIMEOUT: &str = "180";
 
-/// The first of the product's own tests that fails with a mutant, if one does; or that they do not end.
-pub fn tested(built: &Value, number: u64) -> Option<String> {
-    let programs = built["tests"].as_array().into_iter().flatten().filter_map(Value::as_str);
+/// Runs the product's own tests with a mutant enabled. Returns the first test that fails, or a note that the tests hang.
+pub fn first_failing_test(manifest: &Value, number: u64) -> Option<String> {
+    let programs = manifest["tests"].as_array().into_iter().flatten().filter_map(Value::as_str);
     programs.into_iter().find_map(|program| {
         let run = Command::new("timeout")
-            .args([TESTED_WITHIN, program])
+            .args([TEST_TIMEOUT, program])
             .args(TESTS)
             .env("UNTORN_MUTANT", number.to_string())
             .stderr(Stdio::null())
@@ -134,8 +132,8 @@ pub fn tested(built: &Value, number: u64) -> Option<String> {
         if run.status.success() {
             return None;
         }
-        let said = String::from_utf8_lossy(&run.stdout);
-        let failed = said.lines().find_map(|line| line.strip_prefix("test ")?.strip_suffix(" ... FAILED"));
+        let stdout = String::from_utf8_lossy(&run.stdout);
+        let failed = stdout.lines().find_map(|line| line.strip_prefix("test ")?.strip_suffix(" ... FAILED"));
         Some(failed.unwrap_or("tests that do not end").to_owned())
     })
 }

@@ -1,10 +1,9 @@
-//! Readers, who never stop: each fixes a read point, reads every table on every tablet at it, and holds what it saw
-//! against everything that must hold.
+//! Continuous readers. Each read fixes a read point, reads every table on every tablet at that point, and checks the result against all properties.
 
 use super::cdc;
-use super::draft::OPENING;
-use super::history::{ACCOUNTS, ENTRIES, History, Number, Parts, TABLES};
-use super::properties::model::Promised;
+use super::draft::OPENING_BALANCE;
+use super::history::{ACCOUNTS, ENTRIES, History, TxnNumber, VisibleParts, TABLES};
+use super::properties::model::Guarantee;
 use super::properties::monotone::LogWatch;
 use super::properties::{Snapshot, bank, counters, damaged, dense, lists, model, whole};
 use super::world::World;
@@ -16,39 +15,39 @@ use untorn::coordinator::{CommitOrder, ReadPoint};
 use untorn::record::HybridTime;
 use untorn::tablet::{ReadRequest, TabletError};
 
-/// Every so many reads, it is asked whether the properties would notice damage: about once in a run.
-const DAMAGED_EVERY: u64 = 12;
+/// Every this many reads (about once per run), the auditor tests that the properties would detect a corrupted result.
+const CORRUPT_EVERY: u64 = 12;
 
-/// Who reads.
+/// Reads the replica and checks the results.
 pub struct Auditor {
-    /// The world.
+    /// The shared simulation state.
     pub world: World,
-    /// What the source did.
+    /// The source's history.
     pub history: Arc<Mutex<History>>,
-    /// How the replica decides.
+    /// The replica's commit order.
     pub commit_order: CommitOrder,
-    /// What the log says.
+    /// The observer of the transaction log.
     pub watch: Arc<Mutex<LogWatch>>,
-    /// The source tablets' names, where not all of them are always seen.
-    pub come_and_go: Option<Vec<String>>,
-    /// Whether only the table without keys may ever be hidden.
+    /// The source tablets' names, in runs in which some table parts may be hidden.
+    pub stream_names: Option<Vec<String>>,
+    /// Whether the keyless table is the only one that may ever be hidden.
     pub keyless_only: bool,
-    /// How many accounts there are.
+    /// The number of accounts.
     pub accounts: usize,
-    /// The longest form of each list.
+    /// The longest value seen so far of each list.
     pub longest: BTreeMap<String, String>,
-    /// Safe points that were read, and what was seen there.
-    pub kept: Vec<(ReadPoint, BTreeSet<Number>, Parts)>,
+    /// Earlier reads at safe points, with the transactions and table parts that were visible.
+    pub earlier_reads: Vec<(ReadPoint, BTreeSet<TxnNumber>, VisibleParts)>,
     /// The newest read point of each kind.
     pub newest: [Option<ReadPoint>; 2],
-    /// Reads that came to their end.
+    /// The number of completed reads.
     pub reads: u64,
 }
 
-/// What kind of read.
+/// The read point of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Kind {
-    /// Every decision.
+pub enum ReadKind {
+    /// Includes every decision.
     Latest,
     /// At safe time.
     Safe,
@@ -57,26 +56,26 @@ pub enum Kind {
 }
 
 impl Auditor {
-    /// Reads once, by a reader of whoever leads or led. Nothing where no answer comes: neither a success nor a failure.
-    pub async fn read(&mut self, reader: &Reader, kind: Kind) -> Option<Snapshot> {
-        let known = self.kept.len();
-        let (point, promised) = match kind {
-            Kind::Latest => (reader.latest().ok()?, self.promised(HybridTime::MAX, true)),
-            Kind::Safe => {
+    /// Reads once through the reader of a current or former leader. Returns `None` if the read does not complete, which by itself is neither a success nor a failure.
+    pub async fn read(&mut self, reader: &Reader, kind: ReadKind) -> Option<Snapshot> {
+        let known = self.earlier_reads.len();
+        let (point, guarantee) = match kind {
+            ReadKind::Latest => (reader.latest().ok()?, self.guarantee_for(HybridTime::MAX, true)),
+            ReadKind::Safe => {
                 let point = reader.safe().ok()?;
-                (point, self.promised(point.time, false))
+                (point, self.guarantee_for(point.time, false))
             }
-            Kind::Older => {
-                let index = self.world.chance(|chance| chance.below(known));
-                let (older, ..) = self.kept.get(index)?;
+            ReadKind::Older => {
+                let index = self.world.with_rng(|rng| rng.below(known));
+                let (older, ..) = self.earlier_reads.get(index)?;
                 let point = reader.at(older.time).ok()?;
-                (point, self.promised(point.time, false))
+                (point, self.guarantee_for(point.time, false))
             }
         };
         let snapshot = match self.scan(reader, point).await {
             Ok(snapshot) => snapshot,
-            Err(TabletError::Refused(why)) => {
-                self.world.broken(format!("a read at {point:?} was refused: {why}"));
+            Err(TabletError::Refused(reason)) => {
+                self.world.report_violation(format!("a read at {point:?} was refused: {reason}"));
                 return None;
             }
             Err(error) => {
@@ -89,78 +88,78 @@ impl Auditor {
             format!("read {kind:?} {point:?}: {} rows, {} transactions", snapshot.rows.len(), snapshot.markers.len())
         });
         let parts = self.parts(point);
-        let certain = self.certain(&snapshot);
-        if let Some(broken) = self.broken(&certain, promised, &parts) {
-            self.world.broken(format!("{kind:?} read at {point:?}: {broken}"));
+        let filtered = self.without_withdrawn(&snapshot);
+        if let Some(violation) = self.check(&filtered, guarantee, &parts) {
+            self.world.report_violation(format!("{kind:?} read at {point:?}: {violation}"));
         }
-        if self.reads.is_multiple_of(DAMAGED_EVERY) && promised != Promised::Whole && parts.has_every_key() {
-            self.damage(&certain, promised, &parts);
+        if self.reads.is_multiple_of(CORRUPT_EVERY) && guarantee != Guarantee::Atomic && parts.has_all_keyed_tables() {
+            self.test_detection(&filtered, guarantee, &parts);
         }
-        self.compare(kind, point, &certain, parts);
+        self.compare(kind, point, &filtered, parts);
         Some(snapshot)
     }
 
-    /// Without rows of tables that left their publication.
-    fn certain<'a>(&self, seen: &'a Snapshot) -> Cow<'a, Snapshot> {
+    /// Returns the snapshot without the rows of tables that left their publication.
+    fn without_withdrawn<'a>(&self, snapshot: &'a Snapshot) -> Cow<'a, Snapshot> {
         let history = self.history.lock().unwrap();
-        let Some(names) = self.come_and_go.as_ref().filter(|_| !history.withdrawn.is_empty()) else {
-            return Cow::Borrowed(seen);
+        let Some(names) = self.stream_names.as_ref().filter(|_| !history.withdrawn.is_empty()) else {
+            return Cow::Borrowed(snapshot);
         };
-        let mut certain = seen.clone();
-        certain.rows.retain(|key, _| !history.withdrawn.contains(&(cdc::home(key, names.len()), key.0)));
-        Cow::Owned(certain)
+        let mut filtered = snapshot.clone();
+        filtered.rows.retain(|key, _| !history.withdrawn.contains(&(cdc::home(key, names.len()), key.0)));
+        Cow::Owned(filtered)
     }
 
-    fn promised(&self, time: HybridTime, latest: bool) -> Promised {
+    fn guarantee_for(&self, time: HybridTime, latest: bool) -> Guarantee {
         match self.commit_order {
-            CommitOrder::CommonClock if latest => Promised::Whole,
-            CommitOrder::CommonClock => Promised::AtTime(time),
-            CommitOrder::Ordered => Promised::Cut,
-            CommitOrder::Atomic => Promised::KeysInOrder,
+            CommitOrder::CommonClock if latest => Guarantee::Atomic,
+            CommitOrder::CommonClock => Guarantee::AtTime(time),
+            CommitOrder::Ordered => Guarantee::Cut,
+            CommitOrder::Atomic => Guarantee::KeysInOrder,
         }
     }
 
-    /// What a reader at this point sees for certain, by what the log says of it.
-    pub fn parts(&self, point: ReadPoint) -> Parts {
+    /// Returns the table parts that, according to the log, are certainly visible at this read point.
+    pub fn parts(&self, point: ReadPoint) -> VisibleParts {
         let withdrawn = self.history.lock().unwrap().withdrawn.clone();
-        self.shown(point, |part| !withdrawn.contains(&part))
+        self.visible_parts(point, |part| !withdrawn.contains(&part))
     }
 
-    /// Whether a reader at this point sees every table, and this is all that there is.
-    pub fn is_everything(&self, point: ReadPoint, seen: &Snapshot) -> bool {
-        let is_all = || model::broken(seen, &self.history.lock().unwrap(), Promised::Whole, &Parts::All).is_none();
-        self.shown(point, |_| true) == Parts::All && is_all()
+    /// Whether every table is visible at this read point and the snapshot matches the model.
+    pub fn is_complete(&self, point: ReadPoint, snapshot: &Snapshot) -> bool {
+        let matches_model = || model::violation(snapshot, &self.history.lock().unwrap(), Guarantee::Atomic, &VisibleParts::All).is_none();
+        self.visible_parts(point, |_| true) == VisibleParts::All && matches_model()
     }
 
-    fn shown(&self, point: ReadPoint, is_certain: impl Fn((usize, usize)) -> bool) -> Parts {
-        let Some(names) = &self.come_and_go else { return Parts::All };
+    fn visible_parts(&self, point: ReadPoint, is_certain: impl Fn((usize, usize)) -> bool) -> VisibleParts {
+        let Some(names) = &self.stream_names else { return VisibleParts::All };
         let watch = self.watch.lock().unwrap();
         let parts = names.iter().enumerate().flat_map(|(server, name)| {
-            let shown = TABLES
+            let visible = TABLES
                 .iter()
                 .enumerate()
-                .filter(|(number, table)| self.keyless_only && *number != ENTRIES || watch.shows(name, table, point));
-            shown.map(move |(table, _)| (server, table)).collect::<Vec<_>>()
+                .filter(|(number, table)| self.keyless_only && *number != ENTRIES || watch.is_visible(name, table, point));
+            visible.map(move |(table, _)| (server, table)).collect::<Vec<_>>()
         });
         let parts: BTreeSet<_> = parts.filter(|part| is_certain(*part)).collect();
-        if parts.len() == names.len() * TABLES.len() { Parts::All } else { Parts::Only(names.len(), parts) }
+        if parts.len() == names.len() * TABLES.len() { VisibleParts::All } else { VisibleParts::Only(names.len(), parts) }
     }
 
     async fn scan(&self, reader: &Reader, at: ReadPoint) -> Result<Snapshot, TabletError> {
         let mut snapshot = Snapshot::default();
-        let small = self.world.chance(|chance| chance.skewed(500, 1 << 20)) as usize;
+        let page_bytes = self.world.with_rng(|rng| rng.skewed(500, 1 << 20)) as usize;
         for tablet in 0..reader.tablet_count() {
             for (number, name) in TABLES.iter().enumerate() {
                 let Some(schema) = reader.table(name) else { continue };
                 let mut after = None;
                 loop {
                     let request =
-                        ReadRequest { table: schema.table, at, key: None, after, history: false, max_bytes: small };
+                        ReadRequest { table: schema.table, at, key: None, after, history: false, max_bytes: page_bytes };
                     let page = reader.page(tablet, request).await?;
-                    let shapes = reader.schemas();
+                    let schemas = reader.schemas();
                     for row in page.rows {
-                        if let Err(broken) = snapshot.add(number, shapes.of(schema.table), row) {
-                            self.world.broken(broken);
+                        if let Err(violation) = snapshot.add(number, schemas.of(schema.table), row) {
+                            self.world.report_violation(violation);
                         }
                     }
                     after = page.more_after;
@@ -174,96 +173,96 @@ impl Auditor {
         Ok(snapshot)
     }
 
-    /// What all accounts hold together.
-    fn total(&self, seen: &Snapshot) -> i64 {
-        let opened = seen.table(ACCOUNTS).next().is_some();
-        if opened { OPENING * self.accounts as i64 } else { 0 }
+    /// Returns the expected sum of all account balances.
+    fn total(&self, snapshot: &Snapshot) -> i64 {
+        let opened = snapshot.table(ACCOUNTS).next().is_some();
+        if opened { OPENING_BALANCE * self.accounts as i64 } else { 0 }
     }
 
-    /// Damages what was seen in every way, and asks whether anybody would have noticed.
-    fn damage(&self, seen: &Snapshot, promised: Promised, parts: &Parts) {
+    /// Corrupts the snapshot in every way, and verifies that the checks detect each corruption.
+    fn test_detection(&self, snapshot: &Snapshot, guarantee: Guarantee, parts: &VisibleParts) {
         let history = self.history.lock().unwrap();
-        for way in damaged::WAYS {
-            let mut damaged = seen.clone();
-            if !(way.damage)(&mut damaged) {
+        for corruption in damaged::CORRUPTIONS {
+            let mut corrupted = snapshot.clone();
+            if !(corruption.apply)(&mut corrupted) {
                 continue;
             }
             self.world.reached("what a reader saw is damaged, and is told from what is right");
-            let noticed = [
-                ("the oracle", model::broken(&damaged, &history, promised, parts)),
-                ("the property", (way.broken)(&damaged, self.total(seen))),
+            let results = [
+                ("the oracle", model::violation(&corrupted, &history, guarantee, parts)),
+                ("the property", (corruption.check)(&corrupted, self.total(snapshot))),
             ];
-            for (who, _) in noticed.iter().filter(|(_, said)| said.is_none()) {
-                self.world.broken(format!("{who} does not notice that {}", way.what));
+            for (checker, _) in results.iter().filter(|(_, violation)| violation.is_none()) {
+                self.world.report_violation(format!("{checker} does not notice that {}", corruption.description));
             }
         }
     }
 
-    fn broken(&mut self, seen: &Snapshot, promised: Promised, parts: &Parts) -> Option<String> {
-        let total = self.total(seen);
+    fn check(&mut self, snapshot: &Snapshot, guarantee: Guarantee, parts: &VisibleParts) -> Option<String> {
+        let total = self.total(snapshot);
         let history = self.history.lock().unwrap();
-        // Sequences go on within a key, lists too: every release but a read of `latest` with a common clock keeps them.
-        let all = parts.has_every_key();
-        let in_order = promised != Promised::Whole && all;
-        model::broken(seen, &history, promised, parts)
-            .or_else(|| all.then(|| whole::broken(seen)).flatten())
-            .or_else(|| in_order.then(|| bank::broken(seen, total)).flatten())
-            .or_else(|| in_order.then(|| dense::broken(seen)).flatten())
-            .or_else(|| in_order.then(|| counters::broken(seen)).flatten())
-            .or_else(|| in_order.then(|| lists::broken(seen, &mut self.longest)).flatten())
+        // Sequences and lists advance within a key. Every read preserves that order, except one of `latest` with a common clock.
+        let all = parts.has_all_keyed_tables();
+        let in_order = guarantee != Guarantee::Atomic && all;
+        model::violation(snapshot, &history, guarantee, parts)
+            .or_else(|| all.then(|| whole::violation(snapshot)).flatten())
+            .or_else(|| in_order.then(|| bank::violation(snapshot, total)).flatten())
+            .or_else(|| in_order.then(|| dense::violation(snapshot)).flatten())
+            .or_else(|| in_order.then(|| counters::violation(snapshot)).flatten())
+            .or_else(|| in_order.then(|| lists::violation(snapshot, &mut self.longest)).flatten())
     }
 
-    /// A read point always shows the same, and later ones show more.
-    fn compare(&mut self, kind: Kind, point: ReadPoint, seen: &Snapshot, parts: Parts) {
-        let visible = seen.visible();
-        // Which transactions are seen does not depend on rows without a key.
-        let alike = |other: &Parts| *other == parts || other.has_every_key() && parts.has_every_key();
-        for (other, before, _) in self.kept.iter().filter(|(_, _, other)| alike(other)) {
-            let says = if kind == Kind::Latest && self.commit_order == CommitOrder::CommonClock {
+    /// Checks that a read point always returns the same transactions, and that later points return a superset.
+    fn compare(&mut self, kind: ReadKind, point: ReadPoint, snapshot: &Snapshot, parts: VisibleParts) {
+        let visible = snapshot.visible();
+        // The set of visible transactions does not depend on the keyless table.
+        let is_comparable = |other: &VisibleParts| *other == parts || other.has_all_keyed_tables() && parts.has_all_keyed_tables();
+        for (other, before, _) in self.earlier_reads.iter().filter(|(_, _, other)| is_comparable(other)) {
+            let is_violated = if kind == ReadKind::Latest && self.commit_order == CommitOrder::CommonClock {
                 point.position >= other.position && !before.is_subset(&visible)
-            } else if other.time == point.time && kind != Kind::Latest {
+            } else if other.time == point.time && kind != ReadKind::Latest {
                 *before != visible
             } else if other.time < point.time && other.position <= point.position {
                 !before.is_subset(&visible)
             } else {
                 false
             };
-            if says {
+            if is_violated {
                 let lost = before.difference(&visible).next();
                 self.world
-                    .broken(format!("a read at {other:?} showed other transactions than one at {point:?}: {lost:?}"));
+                    .report_violation(format!("a read at {other:?} showed other transactions than one at {point:?}: {lost:?}"));
                 break;
             }
         }
-        if kind != Kind::Latest {
-            if self.kept.len() >= 8 {
-                let index = self.world.chance(|chance| chance.below(8));
-                self.kept.remove(index);
+        if kind != ReadKind::Latest {
+            if self.earlier_reads.len() >= 8 {
+                let index = self.world.with_rng(|rng| rng.below(8));
+                self.earlier_reads.remove(index);
             }
-            self.kept.push((point, visible, parts));
+            self.earlier_reads.push((point, visible, parts));
         }
     }
 
-    /// Whoever leads now shows at least what the one before it had shown when it died.
-    pub fn covers(&self, reader: &Reader, older: &Reader) {
+    /// Checks that the current leader's read points are at least as far as its predecessor's were when it died.
+    pub fn check_successor(&self, reader: &Reader, older: &Reader) {
         for (now, before) in [(reader.latest(), older.latest()), (reader.safe(), older.safe())] {
             if let (Ok(now), Ok(before)) = (now, before)
                 && now.position < before.position
             {
-                self.world.broken(format!("the owner before had shown {before:?}, and this one shows {now:?}"));
+                self.world.report_violation(format!("the owner before had shown {before:?}, and this one shows {now:?}"));
             }
         }
     }
 
-    /// Safe and latest only rise, for as long as one process shows them.
-    pub fn rises(&mut self, reader: &Reader) {
-        for (place, point) in [reader.latest().ok(), reader.safe().ok()].into_iter().enumerate() {
-            if let (Some(before), Some(now)) = (self.newest[place], point)
+    /// Checks that the safe and latest read points never go back.
+    pub fn check_monotonic(&mut self, reader: &Reader) {
+        for (index, point) in [reader.latest().ok(), reader.safe().ok()].into_iter().enumerate() {
+            if let (Some(before), Some(now)) = (self.newest[index], point)
                 && (now.position < before.position || (now.time < before.time && before.time < HybridTime::MAX))
             {
-                self.world.broken(format!("a read point went back from {before:?} to {now:?}"));
+                self.world.report_violation(format!("a read point went back from {before:?} to {now:?}"));
             }
-            self.newest[place] = point.or(self.newest[place]);
+            self.newest[index] = point.or(self.newest[index]);
         }
     }
 }

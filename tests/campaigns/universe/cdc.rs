@@ -1,8 +1,8 @@
 //! A source with a common clock: tablets whose streams carry Created, Write, Applying, Commit, Aborted and SafeTime records.
 
-use super::faults::Kind;
+use super::faults::FaultKind;
 use super::history::{RowKey, TABLES};
-use super::process::Life;
+use super::process::Node;
 use super::server::{Change, Op};
 use super::stall::{Silence, Stall};
 use super::world::World;
@@ -16,53 +16,53 @@ use untorn::record::{
     Cell, Column, HybridTime, Involved, InvolvedTablet, Key, OpId, Record, Row, SourceBatch, SourceTransactionId,
     TableSchema, Write, WriteOp,
 };
-use untorn::source::{Catalog, Keeper, NewSlot, Probe, Resume, Source, SourceError, Stream, StreamEvent};
+use untorn::source::{Catalog, ConnectionTask, NewSlot, Probe, Resume, Source, SourceError, Stream, StreamEvent};
 
-/// What is written into a stream; writes take the log's numbers of tables only when they are sent.
+/// An entry in a tablet's WAL. Writes get the transaction log's table IDs only when they are sent.
 #[derive(Clone, Debug)]
-pub enum Logged {
+pub enum WalEntry {
     /// A write of a transaction.
     Write(SourceTransactionId, Change),
-    /// Anything else.
+    /// Any other record.
     Other(Record),
 }
 
 /// A tablet's state.
 #[derive(Default)]
 pub struct TabletState {
-    wal: VecDeque<(OpId, Logged)>,
+    wal: VecDeque<(OpId, WalEntry)>,
     last: u64,
     trimmed: u64,
     /// The largest time that a SafeTime record promised.
     pub promised: HybridTime,
-    /// Commit times of decided transactions of which this stream still has to carry something.
-    pub owed: BTreeSet<HybridTime>,
-    collected: bool,
+    /// The commit times of decided transactions for which this stream still has records to send.
+    pub pending_commits: BTreeSet<HybridTime>,
+    wal_lost: bool,
 }
 
 /// A source tablet.
 pub struct CdcTablet {
-    /// Its place.
+    /// The tablet's index.
     pub number: usize,
-    /// Its name.
+    /// The tablet's name.
     pub name: String,
     world: World,
     state: Mutex<TabletState>,
     changed: Notify,
     silence: Silence,
-    /// Transactions that may still commit, over all tablets.
+    /// Transactions that may still commit, across all tablets.
     pub running: Arc<Mutex<BTreeSet<SourceTransactionId>>>,
-    /// Whether there is one: others are split into it later.
-    stands: AtomicBool,
-    /// Those that it was split into: nothing is written here any more.
+    /// Whether the tablet exists yet. A child comes into existence when its parent is split.
+    exists: AtomicBool,
+    /// The tablets that it was split into. Once they are set, nothing more is written here.
     children: OnceLock<[Arc<CdcTablet>; 2]>,
 }
 
 impl CdcTablet {
-    /// A tablet with an empty WAL, which stands or will.
+    /// Creates a tablet with an empty WAL, which exists now or will after a split.
     pub fn new(
         world: &World,
-        (number, stands): (usize, bool),
+        (number, exists): (usize, bool),
         running: &Arc<Mutex<BTreeSet<SourceTransactionId>>>,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -73,97 +73,97 @@ impl CdcTablet {
             changed: Notify::new(),
             silence: Silence::default(),
             running: Arc::clone(running),
-            stands: AtomicBool::new(stands),
+            exists: AtomicBool::new(exists),
             children: OnceLock::new(),
         })
     }
 
-    /// Whether there is one.
-    pub fn stands(&self) -> bool {
-        self.stands.load(Ordering::Relaxed)
+    /// Whether the tablet exists yet.
+    pub fn exists(&self) -> bool {
+        self.exists.load(Ordering::Relaxed)
     }
 
-    /// Whoever goes on with what it had: itself, or those that it was split into.
-    pub fn heirs(self: &Arc<Self>) -> Vec<Arc<Self>> {
+    /// Returns the tablets that now serve this tablet's keys: itself, or its children after a split.
+    pub fn successors(self: &Arc<Self>) -> Vec<Arc<Self>> {
         self.children.get().map_or_else(|| vec![Arc::clone(self)], |children| children.to_vec())
     }
 
-    /// Whoever of them has a key.
-    pub fn holder(self: &Arc<Self>, key: &RowKey) -> Arc<Self> {
-        let heirs = self.heirs();
+    /// Returns the successor that owns a key.
+    pub fn owner_of(self: &Arc<Self>, key: &RowKey) -> Arc<Self> {
+        let successors = self.successors();
         let sum: usize = key.1.bytes().map(usize::from).sum();
-        Arc::clone(&heirs[sum % heirs.len()])
+        Arc::clone(&successors[sum % successors.len()])
     }
 
-    /// It is split into these, and its stream ends.
-    pub fn splits(&self, into: [Arc<Self>; 2]) {
-        let (promised, owed) = {
+    /// Splits the tablet into two children and ends its stream.
+    pub fn split(&self, into: [Arc<Self>; 2]) {
+        let (promised, pending) = {
             let state = self.state();
-            (state.promised, state.owed.clone())
+            (state.promised, state.pending_commits.clone())
         };
         for child in &into {
             let state = &mut *child.state();
-            (state.promised, state.owed) = (promised, owed.clone());
-            child.stands.store(true, Ordering::Relaxed);
+            (state.promised, state.pending_commits) = (promised, pending.clone());
+            child.exists.store(true, Ordering::Relaxed);
         }
-        self.log(Logged::Other(Record::Split { children: into.iter().map(|child| child.name.clone()).collect() }));
+        self.log(WalEntry::Other(Record::Split { children: into.iter().map(|child| child.name.clone()).collect() }));
         assert!(self.children.set(into).is_ok(), "a tablet is split once");
     }
 
-    /// Its state.
+    /// Locks the tablet's state.
     pub fn state(&self) -> MutexGuard<'_, TabletState> {
         self.state.lock().unwrap()
     }
 
-    /// Appends to its WAL.
-    pub fn log(&self, logged: Logged) {
-        assert!(self.children.get().is_none(), "{} was split, and writes {logged:?}", self.name);
+    /// Appends to the tablet's WAL.
+    pub fn log(&self, entry: WalEntry) {
+        assert!(self.children.get().is_none(), "{} was split, and writes {entry:?}", self.name);
         let state = &mut *self.state();
         state.last += 1;
         let last = state.last;
-        self.world.event(("wal", self.number, last), || format!("{} writes {last} {logged:?}", self.name));
-        state.wal.push_back((OpId::new(1, last), logged));
+        self.world.event(("wal", self.number, last), || format!("{} writes {last} {entry:?}", self.name));
+        state.wal.push_back((OpId::new(1, last), entry));
         self.changed.notify_one();
     }
 
-    /// Promises that nothing at or below the largest time that is safe will come any more.
-    pub fn promise(&self, now: HybridTime) {
-        if !self.stands() || self.children.get().is_some() {
+    /// Writes a SafeTime record with the largest time that is safe, if that has advanced.
+    pub fn advance_safe_time(&self, now: HybridTime) {
+        if !self.exists() || self.children.get().is_some() {
             return;
         }
         let time = {
             let state = self.state();
-            state.owed.first().map_or(now, |owed| owed.previous().min(now))
+            state.pending_commits.first().map_or(now, |pending| pending.previous().min(now))
         };
         if time > self.state().promised {
             self.state().promised = time;
-            self.log(Logged::Other(Record::SafeTime { time }));
+            self.log(WalEntry::Other(Record::SafeTime { time }));
         }
     }
 
-    /// Neither sends nor answers for so long.
-    pub fn falls_silent(&self, millis: u64) {
-        self.silence.lasts(millis);
+    /// Stops sending and responding for `millis` milliseconds.
+    pub fn go_silent(&self, millis: u64) {
+        self.silence.start(millis);
     }
 
-    /// Forgets records that no reader has acknowledged.
-    pub fn collect(&self) {
+    /// Simulates the garbage collection of records that no reader has acknowledged.
+    pub fn lose_wal(&self) {
         let state = &mut *self.state();
         if !state.wal.is_empty() {
-            state.collected = true;
+            state.wal_lost = true;
         }
     }
 
-    /// Whether it forgot what was still needed.
-    pub fn is_collected(&self) -> bool {
-        self.state().collected
+    /// Whether the tablet discarded WAL that was still needed.
+    pub fn is_wal_lost(&self) -> bool {
+        self.state().wal_lost
     }
 
-    async fn answers(&self) {
-        self.silence.is_over().await;
+    async fn wait_responsive(&self) {
+        self.silence.wait().await;
     }
 
-    /// Forgets what a reader acknowledged.
+    /// Discards the records that a reader acknowledged.
     pub fn acknowledge(&self, upto: u64) {
         let state = &mut *self.state();
         state.trimmed = state.trimmed.max(upto);
@@ -173,12 +173,12 @@ impl CdcTablet {
     }
 }
 
-/// A transaction's id at this source.
+/// Returns a transaction's ID at this source.
 pub fn id(number: u32) -> SourceTransactionId {
     SourceTransactionId::first(format!("x{number}").as_bytes())
 }
 
-/// Whom a Commit record names.
+/// Returns the list of involved tablets for a Commit record.
 pub fn involved(parts: &BTreeMap<usize, usize>, counted: bool) -> Involved {
     let tablets = parts.iter().map(|(number, records)| InvolvedTablet {
         tablet: format!("tablet-{number}"),
@@ -187,14 +187,14 @@ pub fn involved(parts: &BTreeMap<usize, usize>, counted: bool) -> Involved {
     Involved::Listed(tablets.collect())
 }
 
-/// A tablet as a process reaches it.
+/// A node's connection to a source tablet.
 pub struct SimCdc {
-    /// The world.
+    /// The shared simulation state.
     pub world: World,
-    /// The tablet.
+    /// The source tablet.
     pub tablet: Arc<CdcTablet>,
-    /// The process.
-    pub life: Arc<Life>,
+    /// The calling node.
+    pub node: Arc<Node>,
 }
 
 #[async_trait]
@@ -204,20 +204,20 @@ impl Source for SimCdc {
     }
 
     async fn create_slot(&self) -> Result<NewSlot, SourceError> {
-        Ok(NewSlot { start: OpId::ZERO, identity: String::new(), snapshot: None, making: None })
+        Ok(NewSlot { start: OpId::ZERO, identity: String::new(), snapshot: None, creation_guard: None })
     }
 
-    async fn open(&self, resume: Resume, catalog: Arc<dyn Catalog>) -> Result<(Box<dyn Stream>, Keeper), SourceError> {
+    async fn open(&self, resume: Resume, catalog: Arc<dyn Catalog>) -> Result<(Box<dyn Stream>, ConnectionTask), SourceError> {
         self.world.sleep_ms(1, 100).await;
-        self.tablet.answers().await;
-        let (trimmed, collected) = {
+        self.tablet.wait_responsive().await;
+        let (trimmed, wal_lost) = {
             let state = self.tablet.state();
-            (state.trimmed, state.collected)
+            (state.trimmed, state.wal_lost)
         };
-        if collected || resume.after.index < trimmed {
-            // A puller that was replaced while it opened the stream may ask for what is gone.
-            if !collected && !self.life.holds(&self.tablet.name, OpId::new(1, trimmed)) {
-                self.world.broken(format!(
+        if wal_lost || resume.after.index < trimmed {
+            // A puller that was replaced while it opened the stream may request records that were discarded.
+            if !wal_lost && !self.node.is_checkpointed(&self.tablet.name, OpId::new(1, trimmed)) {
+                self.world.report_violation(format!(
                     "{} forgot what lies below {trimmed}, and is asked to go on after {}",
                     self.tablet.name, resume.after
                 ));
@@ -227,12 +227,12 @@ impl Source for SimCdc {
         let stream = SimCdcStream {
             world: self.world.clone(),
             tablet: Arc::clone(&self.tablet),
-            life: Arc::clone(&self.life),
+            node: Arc::clone(&self.node),
             catalog,
             schemas: BTreeMap::new(),
-            learned: Vec::new(),
+            unsent_schemas: Vec::new(),
             cursor: resume.after.index,
-            told: 0,
+            acknowledged: 0,
             stall: Stall::default(),
         };
         Ok((Box::new(stream), Box::pin(async {})))
@@ -245,28 +245,28 @@ impl Probe for SimCdc {
         &self,
         transactions: Vec<SourceTransactionId>,
     ) -> Result<(Vec<SourceTransactionId>, OpId), SourceError> {
-        self.life.output().await;
-        self.tablet.answers().await;
+        self.node.io_point().await;
+        self.tablet.wait_responsive().await;
         self.world.sleep_ms(1, 200).await;
         let running = self.tablet.running.lock().unwrap();
-        let gone: Vec<_> = transactions.into_iter().filter(|id| !running.contains(id)).collect();
-        if !gone.is_empty() {
+        let finished: Vec<_> = transactions.into_iter().filter(|id| !running.contains(id)).collect();
+        if !finished.is_empty() {
             self.world.reached("an orphan is found by asking");
         }
-        Ok((gone, OpId::new(1, self.tablet.state().last)))
+        Ok((finished, OpId::new(1, self.tablet.state().last)))
     }
 }
 
 struct SimCdcStream {
     world: World,
     tablet: Arc<CdcTablet>,
-    life: Arc<Life>,
+    node: Arc<Node>,
     catalog: Arc<dyn Catalog>,
     schemas: BTreeMap<usize, TableSchema>,
-    /// Those of them that were not handed on yet.
-    learned: Vec<TableSchema>,
+    /// The schemas that have not been sent yet.
+    unsent_schemas: Vec<TableSchema>,
     cursor: u64,
-    told: u64,
+    acknowledged: u64,
     stall: Stall,
 }
 
@@ -277,7 +277,7 @@ fn write(at: OpId, Change { key: (table, id), op }: &Change, schema: &TableSchem
     let row =
         |cells| WriteOp::Put { row: Row { schema_version: schema.version, cells }, fill_from: None, is_insert: false };
     let (key, op) = match op {
-        // This kind of source always sends whole rows.
+        // This kind of source always sends complete rows.
         Op::Insert(value) | Op::Update { value, .. } | Op::Rekey { value, .. } => {
             (key, row(cells(value, text(&value[1]))))
         }
@@ -290,17 +290,17 @@ fn write(at: OpId, Change { key: (table, id), op }: &Change, schema: &TableSchem
 }
 
 impl SimCdcStream {
-    async fn learn(&mut self) -> Result<Vec<TableSchema>, SourceError> {
-        let mut learned = Vec::new();
+    async fn load_schemas(&mut self) -> Result<Vec<TableSchema>, SourceError> {
+        let mut loaded = Vec::new();
         for (number, table) in TABLES.iter().enumerate() {
             if !self.schemas.contains_key(&number) {
                 let column = |name: &str| Column { name: name.into(), type_name: "text".into(), key: name == "id" };
                 let schema = self.catalog.table(table, ["id", "a", "b"].map(column).into(), None).await?;
                 self.schemas.insert(number, schema.clone());
-                learned.push(schema);
+                loaded.push(schema);
             }
         }
-        Ok(learned)
+        Ok(loaded)
     }
 }
 
@@ -308,17 +308,17 @@ impl SimCdcStream {
 impl Stream for SimCdcStream {
     async fn next(&mut self) -> Result<StreamEvent, SourceError> {
         loop {
-            self.tablet.answers().await;
-            self.stall.pass(&self.world).await?;
-            let learned = self.learn().await?;
-            self.learned.extend(learned);
-            let most = self.world.chance(|chance| chance.skewed(1, 60)) as usize;
-            let taken: Vec<(OpId, Logged)> = {
+            self.tablet.wait_responsive().await;
+            self.stall.inject(&self.world).await?;
+            let loaded = self.load_schemas().await?;
+            self.unsent_schemas.extend(loaded);
+            let max_records = self.world.with_rng(|rng| rng.skewed(1, 60)) as usize;
+            let entries: Vec<(OpId, WalEntry)> = {
                 let state = self.tablet.state();
                 let from = state.wal.partition_point(|(at, _)| at.index <= self.cursor);
-                state.wal.range(from..).take(most).cloned().collect()
+                state.wal.range(from..).take(max_records).cloned().collect()
             };
-            let Some((last, _)) = taken.last() else {
+            let Some((last, _)) = entries.last() else {
                 tokio::select! {
                     biased;
                     () = self.tablet.changed.notified() => {}
@@ -329,16 +329,16 @@ impl Stream for SimCdcStream {
             let upto = *last;
             self.cursor = upto.index;
             let mut batch = SourceBatch { upto, sent_at: self.world.now(), ..SourceBatch::default() };
-            let first = taken.first().map_or(upto, |(at, _)| *at);
-            batch.records.extend(self.learned.drain(..).map(|schema| (first, Record::Schema(schema))));
-            for (at, logged) in taken {
+            let first = entries.first().map_or(upto, |(at, _)| *at);
+            batch.records.extend(self.unsent_schemas.drain(..).map(|schema| (first, Record::Schema(schema))));
+            for (at, entry) in entries {
                 batch.bytes += 100;
-                let record = match logged {
-                    Logged::Write(transaction, change) => {
+                let record = match entry {
+                    WalEntry::Write(transaction, change) => {
                         let write = write(at, &change, &self.schemas[&change.key.0]);
                         Record::Write { transaction, write }
                     }
-                    Logged::Other(record) => record,
+                    WalEntry::Other(record) => record,
                 };
                 batch.records.push((at, record));
             }
@@ -347,21 +347,21 @@ impl Stream for SimCdcStream {
     }
 
     fn acknowledge(&mut self, upto: OpId) {
-        if upto.index > self.told && !self.world.strikes(Kind::LateAcknowledgement, 0.8) {
-            self.told = upto.index;
+        if upto.index > self.acknowledged && !self.world.should_inject(FaultKind::LateAcknowledgement, 0.8) {
+            self.acknowledged = upto.index;
             self.world
                 .event(("confirmed", self.tablet.number, upto), || format!("{} may forget {upto}", self.tablet.name));
-            self.life.acknowledged_cdc(&self.world, &self.tablet.name, upto);
+            self.node.check_ack_cdc(&self.world, &self.tablet.name, upto);
             self.tablet.acknowledge(upto.index);
         }
     }
 
     fn acknowledged(&self) -> OpId {
-        OpId::new(u64::from(self.told > 0), self.told)
+        OpId::new(u64::from(self.acknowledged > 0), self.acknowledged)
     }
 }
 
-/// A key that stands for itself: whose tablet it is.
+/// Returns the index of the tablet that a key hashes to.
 pub fn home(key: &RowKey, tablets: usize) -> usize {
     let hash =
         key.1.bytes().fold(key.0 as u64 + 7, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3));

@@ -1,42 +1,42 @@
-//! The one source of randomness of a run.
+//! The only source of randomness in a run.
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-/// A seeded generator with the few questions that the simulator asks.
+/// A seeded random number generator with the few operations that the simulator needs.
 #[derive(Debug)]
-pub struct Chance(SmallRng);
+pub struct SimRng(SmallRng);
 
-impl Chance {
-    /// The generator of a seed.
-    pub fn of(seed: u64) -> Self {
+impl SimRng {
+    /// Creates the generator for a seed.
+    pub fn new(seed: u64) -> Self {
         Self(SmallRng::seed_from_u64(seed ^ 0x9e37_79b9_7f4a_7c15))
     }
 
-    /// True so often.
+    /// Returns true with the given probability.
     pub fn happens(&mut self, probability: f64) -> bool {
         self.0.random::<f64>() < probability
     }
 
-    /// A number below `end`; 0 where there is none.
+    /// Returns a number below `end`, or 0 if `end` is 0.
     pub fn below(&mut self, end: usize) -> usize {
         if end == 0 { 0 } else { self.0.random_range(0..end) }
     }
 
-    /// A number between two, both included.
+    /// Returns a number from `first` to `last`, inclusive.
     pub fn between(&mut self, first: u64, last: u64) -> u64 {
         self.0.random_range(first..=last.max(first))
     }
 
-    /// As [`Chance::between`], small ones as likely as large ones: equal odds for each doubling.
+    /// Like [`SimRng::between`], but log-uniform: each doubling is equally likely.
     pub fn skewed(&mut self, first: u64, last: u64) -> u64 {
         let (low, high) = ((first.max(1) as f64).ln(), (last.max(1) as f64).ln());
         let at = low + (high - low) * self.0.random::<f64>();
         (at.exp().round() as u64).clamp(first, last.max(first))
     }
 
-    /// One of them.
-    pub fn pick<'a, T>(&mut self, of: &'a [T]) -> &'a T {
-        &of[self.below(of.len())]
+    /// Returns a random element.
+    pub fn pick<'a, T>(&mut self, items: &'a [T]) -> &'a T {
+        &items[self.below(items.len())]
     }
 }

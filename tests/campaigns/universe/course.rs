@@ -1,8 +1,8 @@
-//! The course of a run: the users do what they want, everything is healed, and all of it must arrive.
+//! The phases of a run: the users run their workload, all faults are healed, and the replica must converge.
 
 use super::auditor::{self, Auditor};
-use super::faults::Kind;
-use super::properties::carried::Carried;
+use super::faults::FaultKind;
+use super::properties::carried::ReplicaWals;
 use super::properties::{idle, swept};
 use super::workload::Database;
 use super::{Mode, Outcome, Universe};
@@ -15,24 +15,24 @@ use untorn::coordinator::{CommitOrder, invariants};
 use untorn::record::HybridTime;
 use untorn::tablet::TabletLeader;
 
-/// Seconds after healing within which everything must have arrived.
-const ARRIVES_WITHIN: u64 = 300;
-/// The same where faults were permanent: the core set never stopped, and nothing was left to luck.
-const LIVELY_WITHIN: u64 = 150;
+/// Seconds after healing within which the replica must converge.
+const CONVERGES_WITHIN: u64 = 300;
+/// The same limit for runs with permanent faults, in which the core set never stopped and progress must not depend on luck.
+const LIVENESS_WITHIN: u64 = 150;
 
 impl Universe {
-    /// Runs to its end, or to the first thing that does not hold.
-    pub(super) async fn live(self: Arc<Self>, seed: u64, mode: Mode) -> Outcome {
+    /// Runs to completion, or until the first violation.
+    pub(super) async fn run(self: Arc<Self>, seed: u64, mode: Mode) -> Outcome {
         let auditor = Auditor {
             world: self.world.clone(),
             history: Arc::clone(&self.workload.history),
             commit_order: self.plan.commit_order,
             watch: Arc::clone(&self.watch),
-            come_and_go: (self.come_and_go || self.recopies).then(|| self.stream_names()),
-            keyless_only: !self.come_and_go,
-            accounts: self.workload.shape.accounts,
+            stream_names: (self.membership_changes || self.recopies).then(|| self.stream_names()),
+            keyless_only: !self.membership_changes,
+            accounts: self.workload.spec.accounts,
             longest: BTreeMap::new(),
-            kept: Vec::new(),
+            earlier_reads: Vec::new(),
             newest: [None; 2],
             reads: 0,
         };
@@ -41,7 +41,7 @@ impl Universe {
         tasks.spawn(Arc::clone(&self).lead());
         tasks.spawn(Arc::clone(&self).audit(Arc::clone(&auditor)));
         tasks.spawn(Arc::clone(&self).nemesis(mode));
-        tasks.spawn(self.workload.clone().promise());
+        tasks.spawn(self.workload.clone().advance_safe_times());
         if !self.plan.embedded {
             self.tablets.iter().for_each(|tablet| drop(tasks.spawn(Arc::clone(tablet).supervise())));
         }
@@ -50,23 +50,23 @@ impl Universe {
             let own = names.iter().skip(puller).step_by(self.plan.pullers).cloned().collect();
             tasks.spawn(Arc::clone(&self).pull(own, None));
         }
-        if self.world.is_active(Kind::SilentServer) {
-            // One source says nothing for the first minute or so.
-            let millis = self.world.chance(|chance| chance.between(5_000, 90_000));
-            self.on_a_source(|server| server.falls_silent(millis), |tablet| tablet.falls_silent(millis));
-            self.world.struck(Kind::SilentServer);
+        if self.world.is_active(FaultKind::SilentServer) {
+            // One source is silent for about the first minute.
+            let millis = self.world.with_rng(|rng| rng.between(5_000, 90_000));
+            self.on_random_source(|server| server.go_silent(millis), |tablet| tablet.go_silent(millis));
+            self.world.count_fault(FaultKind::SilentServer);
         }
         tokio::select! {
             biased;
-            () = self.world.is_broken() => {}
-            () = self.run_its_course(mode, &auditor) => {}
+            () = self.world.wait_for_violation() => {}
+            () = self.run_phases(mode, &auditor) => {}
         }
         let reads = auditor.lock().await.reads;
         Outcome {
             seed,
             plan: self.plan.clone(),
             hash: self.world.hash(),
-            broken: self.world.all_broken(),
+            violations: self.world.violations(),
             faults: self.world.fault_counts(),
             reached: self.world.all_reached(),
             transactions: self.workload.history.lock().unwrap().committed,
@@ -76,13 +76,13 @@ impl Universe {
         }
     }
 
-    /// Lets the users do what they want, heals everything, and sees to it that all of it arrives.
-    async fn run_its_course(&self, mode: Mode, auditor: &tokio::sync::Mutex<Auditor>) {
-        if !self.world.is_active(Kind::LateBranch) {
+    /// Runs the workload, heals all faults, and checks that the replica converges.
+    async fn run_phases(&self, mode: Mode, auditor: &tokio::sync::Mutex<Auditor>) {
+        if !self.world.is_active(FaultKind::LateBranch) {
             tokio::time::sleep(Duration::from_secs(5)).await;
         }
         if self.plan.commit_order == CommitOrder::CommonClock {
-            self.workload.open().await;
+            self.workload.open_accounts().await;
         }
         let mut users = JoinSet::new();
         for _ in 0..self.plan.users {
@@ -90,44 +90,44 @@ impl Universe {
         }
         while let Some(user) = users.join_next().await {
             if let Err(error) = user {
-                self.world.broken(format!("a user of the simulator failed: {error}"));
+                self.world.report_violation(format!("a user of the simulator failed: {error}"));
             }
         }
         self.heal();
-        let collected = self.is_collected() && !self.recopies;
-        let within = if mode == Mode::Liveness { LIVELY_WITHIN } else { ARRIVES_WITHIN };
-        let arrives = async {
+        let wal_lost = self.is_wal_lost() && !self.recopies;
+        let within = if mode == Mode::Liveness { LIVENESS_WITHIN } else { CONVERGES_WITHIN };
+        let convergence = async {
             tokio::select! {
                 biased;
-                () = self.arrives(auditor) => {}
-                () = self.lost_slots_are_made_again(), if self.recopies => {}
+                () = self.wait_for_convergence(auditor) => {}
+                () = self.recopy_lost_slots(), if self.recopies => {}
             }
         };
-        let arrived = tokio::time::timeout(Duration::from_secs(within), arrives).await.is_ok();
-        if !arrived && !collected && self.world.all_broken().is_empty() {
-            let stuck = self.stuck(auditor).await;
+        let converged = tokio::time::timeout(Duration::from_secs(within), convergence).await.is_ok();
+        if !converged && !wal_lost && self.world.violations().is_empty() {
+            let diagnosis = self.diagnose(auditor).await;
             self.world
-                .broken(format!("converged: the replica did not come to the source's head within {within} s: {stuck}"));
+                .report_violation(format!("converged: the replica did not come to the source's head within {within} s: {diagnosis}"));
         }
     }
 
-    /// Whether a source lost what was needed: then the replica stands still, and says so.
-    fn is_collected(&self) -> bool {
+    /// Whether a source lost WAL that was still needed. The replica then stalls and reports why.
+    fn is_wal_lost(&self) -> bool {
         match &self.database {
-            Database::Servers(servers) => servers.iter().any(|server| server.state().collected),
-            Database::Tablets(tablets) => tablets.iter().any(|tablet| tablet.is_collected()),
+            Database::Servers(servers) => servers.iter().any(|server| server.state().wal_lost),
+            Database::Tablets(tablets) => tablets.iter().any(|tablet| tablet.is_wal_lost()),
         }
     }
 
-    /// Somebody has every stream copied whose slot is lost, as its error says, for as long as there are any. Never ends.
-    async fn lost_slots_are_made_again(&self) {
+    /// Acts as the operator: recopies every stream whose slot is lost, as its error advises. Never returns.
+    async fn recopy_lost_slots(&self) {
         loop {
             self.world.sleep_ms(1_000, 5_000).await;
             let (Database::Servers(servers), Some((_, inspector, true))) = (&self.database, self.reader()) else {
                 continue;
             };
-            for server in servers.iter().filter(|server| server.state().collected) {
-                // Whoever leads may die of what was arranged before.
+            for server in servers.iter().filter(|server| server.state().wal_lost) {
+                // The leader may still die of a crash that was scheduled before the healing.
                 let recopy = inspector.recopy(Some(&server.name), None);
                 if let Ok(Ok(Ok(_))) = tokio::time::timeout(Duration::from_secs(5), recopy).await {
                     self.world.reached("a stream whose slot was lost is copied again");
@@ -136,72 +136,72 @@ impl Universe {
         }
     }
 
-    /// Waits until the replica shows everything that the source committed, and holds nothing else.
-    async fn arrives(&self, auditor: &tokio::sync::Mutex<Auditor>) {
+    /// Waits until everything that the source committed is visible on the replica, and nothing else is left there.
+    async fn wait_for_convergence(&self, auditor: &tokio::sync::Mutex<Auditor>) {
         loop {
             self.world.sleep_ms(500, 2_000).await;
             let Some((reader, inspector, true)) = self.reader() else { continue };
-            if self.left(&inspector).await.is_some() {
+            if self.leftovers(&inspector).await.is_some() {
                 continue;
             }
-            let read = async { auditor.lock().await.read(&reader, auditor::Kind::Safe).await };
-            // A leader may still die of what was arranged before: then nobody answers.
+            let read = async { auditor.lock().await.read(&reader, auditor::ReadKind::Safe).await };
+            // The leader may still die of a crash that was scheduled before the healing, and then never responds.
             let seen = tokio::time::timeout(Duration::from_secs(30), read).await.ok().flatten();
             let committed: BTreeSet<_> = {
                 let history = self.workload.history.lock().unwrap();
                 (0..).zip(&history.txns).filter(|(_, txn)| txn.committed).map(|(number, _)| number).collect()
             };
-            let arrived = match (reader.latest(), &seen) {
+            let converged = match (reader.latest(), &seen) {
                 (Ok(latest), Some(seen)) => {
-                    seen.visible() == committed && auditor.lock().await.is_everything(latest, seen)
+                    seen.visible() == committed && auditor.lock().await.is_complete(latest, seen)
                 }
                 _ => false,
             };
-            if arrived {
+            if converged {
                 if self.plan.commit_order == CommitOrder::CommonClock && self.plan.tablet_options.wal {
-                    self.is_carried_on().await;
+                    self.check_replica_wals().await;
                 }
-                self.sweeps_up().await;
+                self.check_sweep().await;
                 return;
             }
         }
     }
 
-    /// Holds what the tablets' own WALs come to against what the source did: a replica can be a source.
-    async fn is_carried_on(&self) {
-        let mut carried = Carried::default();
+    /// Checks the tablets' own WALs against the source's history, because a replica can be a source.
+    async fn check_replica_wals(&self) {
+        let mut wals = ReplicaWals::default();
         for tablet in &self.tablets {
-            // One that is gone answers nothing, and says nothing.
+            // A tablet that is down cannot be checked.
             let Some(engine) = tablet.engine() else { return };
-            if carried.read(engine).await.is_err() {
+            if wals.read(engine).await.is_err() {
                 return;
             }
         }
         self.world.reached("what the replica carries on is read");
         let history = self.workload.history.lock().unwrap();
         let mut times = vec![HybridTime::MAX];
-        times.extend((0..20).map(|_| self.world.chance(|chance| chance.pick(&history.txns).time)));
-        let broken = times.into_iter().find_map(|time| carried.broken(&history, time));
-        broken.into_iter().for_each(|broken| self.world.broken(broken));
+        times.extend((0..20).map(|_| self.world.with_rng(|rng| rng.pick(&history.txns).time)));
+        let violation = times.into_iter().find_map(|time| wals.violation(&history, time));
+        violation.into_iter().for_each(|broken| self.world.report_violation(broken));
     }
 
-    /// Looks at what a sweep leaves on every tablet's disk.
-    async fn sweeps_up(&self) {
+    /// Checks what a garbage collection sweep leaves on every tablet's disk.
+    async fn check_sweep(&self) {
         for tablet in &self.tablets {
-            let broken = swept::broken(&tablet.disk()).await;
-            let broken = broken.unwrap_or_else(|error| Some(format!("swept: a copy of the disk answers: {error}")));
-            broken.into_iter().for_each(|broken| self.world.broken(broken));
+            let violation = swept::violation(&tablet.disk()).await;
+            let violation = violation.unwrap_or_else(|error| Some(format!("swept: a copy of the disk answers: {error}")));
+            violation.into_iter().for_each(|broken| self.world.report_violation(broken));
         }
     }
 
-    /// What is still held although nothing is left to do.
-    async fn left(&self, inspector: &Inspector) -> Option<String> {
-        let look = inspector.query(|machine, _| {
+    /// Describes any state that remains although there is no work left.
+    async fn leftovers(&self, inspector: &Inspector) -> Option<String> {
+        let query = inspector.query(|machine, _| {
             let live = machine.state().streams.iter().filter(|stream| !stream.left);
-            let copying = live.flat_map(|stream| &stream.copies).find(|copy| !copy.is_over()).cloned();
-            (machine.state().transactions.len(), copying, invariants::left_over(machine.state()))
+            let copying = live.flat_map(|stream| &stream.copies).find(|copy| !copy.is_complete()).cloned();
+            (machine.state().transactions.len(), copying, invariants::leaked(machine.state()))
         });
-        let Some((transactions, copying, left_over)) = look.await.ok() else {
+        let Some((transactions, copying, left_over)) = query.await.ok() else {
             return Some("the leader does not answer".into());
         };
         if let Some(copy) = copying {
@@ -215,29 +215,29 @@ impl Universe {
                 Err(error) => return Some(error.to_string()),
             }
         }
-        // A chunk that the network delivers once more behind its transaction's end stays until its connection ends.
+        // A chunk that the network redelivers after its transaction has ended remains until its connection closes.
         let counts = self.world.fault_counts();
-        if counts.contains_key(&Kind::Duplicate) || counts.contains_key(&Kind::Replay) {
+        if counts.contains_key(&FaultKind::Duplicate) || counts.contains_key(&FaultKind::Replay) {
             let staged = stats.iter_mut().filter(|stats| stats.provisional_branches == 0);
             staged.for_each(|stats| stats.provisional_records = 0);
         }
-        let on_disk = || self.tablets.iter().find_map(|tablet| tablet.left_over());
-        let left = idle::broken(transactions, &stats).or(left_over);
+        let on_disk = || self.tablets.iter().find_map(|tablet| tablet.leftovers());
+        let left = idle::violation(transactions, &stats).or(left_over);
         left.into_iter().chain(on_disk()).reduce(|left, key| format!("{left}; {key}"))
     }
 
-    /// Why it does not come to an end.
-    async fn stuck(&self, auditor: &tokio::sync::Mutex<Auditor>) -> String {
+    /// Describes why the replica does not converge.
+    async fn diagnose(&self, auditor: &tokio::sync::Mutex<Auditor>) -> String {
         let Some((reader, inspector, _)) = self.reader() else { return "nobody leads".into() };
-        let look = inspector.query(|machine, _| {
+        let query = inspector.query(|machine, _| {
             let oldest = machine.oldest_waiting();
-            let held = machine.state().transactions.iter().map(|t| (t.id, t.clone())).collect::<BTreeMap<_, _>>();
+            let transactions = machine.state().transactions.iter().map(|t| (t.id, t.clone())).collect::<BTreeMap<_, _>>();
             let oldest = oldest.map(|oldest| format!("{oldest:?}"));
             let start = format!("{:?}", machine.state().start);
-            format!("oldest waiting {oldest:?}; start {start}; first held {:?}", held.values().next())
+            format!("oldest waiting {oldest:?}; start {start}; first held {:?}", transactions.values().next())
         });
-        let look = tokio::time::timeout(Duration::from_secs(5), look).await;
-        let left = tokio::time::timeout(Duration::from_secs(5), self.left(&inspector)).await;
+        let query = tokio::time::timeout(Duration::from_secs(5), query).await;
+        let left = tokio::time::timeout(Duration::from_secs(5), self.leftovers(&inspector)).await;
         let known = inspector.query(|machine, _| {
             machine.state().streams.iter().map(|stream| (stream.stream, stream.name.clone())).collect::<Vec<_>>()
         });
@@ -247,8 +247,8 @@ impl Universe {
             .filter(|(state, _)| *state != untorn::applier::leader::StreamState::Running)
             .map(|(state, name)| format!("{name} {state:?}"))
             .collect();
-        // Nobody may answer any more.
-        let read = async { auditor.lock().await.read(&reader, auditor::Kind::Safe).await };
+        // The leader may no longer respond.
+        let read = async { auditor.lock().await.read(&reader, auditor::ReadKind::Safe).await };
         let missing = match tokio::time::timeout(Duration::from_secs(30), read).await.ok().flatten() {
             Some(seen) => {
                 let history = self.workload.history.lock().unwrap();
@@ -258,6 +258,6 @@ impl Universe {
             }
             None => "no read comes to its end".into(),
         };
-        format!("{missing}; {left:?}; {look:?}; {streams:?}")
+        format!("{missing}; {left:?}; {query:?}; {streams:?}")
     }
 }

@@ -1,95 +1,94 @@
-//! What goes wrong, and when. Two stages: a kind is *active* in a quarter of all seeds, so that some runs have it always and
-//! others never and combinations are met; where it is active it is *firing* in a quarter of the windows of time.
+//! Decides which faults are injected, and when, in two stages. A kind is *active* in a quarter of all seeds, so that some runs have it and others do not, and many combinations occur. An active kind is *firing* in a quarter of the time windows.
 
-use super::chance::Chance;
+use super::chance::SimRng;
 use std::collections::BTreeMap;
 
 /// A kind of fault.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Kind {
-    /// A request never arrives, and its sender hears nothing.
+pub enum FaultKind {
+    /// A request is lost, and its sender gets no response.
     Drop,
-    /// A request or an answer takes long.
+    /// A request or a response is delayed.
     Delay,
     /// A request arrives twice.
     Duplicate,
-    /// A request of minutes ago arrives again.
+    /// A request from minutes ago arrives again.
     Replay,
-    /// Streams run at their own pace: one stands still while others run on.
+    /// Streams run at their own pace: one stalls while the others continue.
     ReorderStreams,
-    /// Everything from one process to another is lost, and nothing the other way.
+    /// All messages from one process to another are lost, but none in the other direction.
     OneWayPartition,
-    /// Links are clogged one after another and freed in another order.
+    /// Links are clogged one after another and unclogged in a different order.
     SwizzleClog,
-    /// A request did what it did, and its sender hears nothing.
+    /// A request is executed, but its response is lost.
     LostAnswer,
-    /// An answer comes after its sender gave up.
+    /// A response arrives after the caller has timed out.
     LateAnswer,
-    /// A log append lands, and its owner hears that nobody knows.
+    /// A log append succeeds, but its owner is told that the outcome is unknown.
     LostAppend,
-    /// A log append lands after its owner was told that nobody knows, perhaps after another owner's.
+    /// A log append takes effect after its owner was told that the outcome is unknown, possibly after another owner's append.
     LateAppend,
-    /// The log cannot be reached.
+    /// The log is unreachable.
     LogUnavailable,
-    /// The leader's process dies at an output.
+    /// The leader's process crashes at an I/O point.
     CrashLeader,
-    /// It dies again while it recovers.
+    /// The leader crashes again during recovery.
     CrashInRecovery,
-    /// A tablet's process dies.
+    /// A tablet's process crashes.
     CrashTablet,
-    /// It dies between two of the writes that one call takes, and what it has written by then is there.
+    /// A tablet's process is killed between two writes of one call. The earlier writes survive.
     KilledInWrite,
-    /// What was written and not synced survives a crash in part: a prefix of it.
+    /// Only a prefix of the unsynced writes survives a crash.
     TornTail,
-    /// A durability barrier fails.
+    /// A sync fails.
     FailedBarrier,
-    /// A process' clock jumps, forth or back.
+    /// A process's clock jumps forward or backward.
     ClockSkew,
-    /// A tablet answers slowly.
+    /// A tablet responds slowly.
     SlowTablet,
-    /// A tablet does not answer for a while.
+    /// A tablet does not respond for a while.
     StoppedTablet,
-    /// A tablet refuses what a transaction wrote until somebody has mended the cause.
+    /// A tablet rejects a transaction's write until the cause is fixed.
     RefusedWrite,
-    /// The leader is asked to end, and drains what is on its way.
+    /// The leader is asked to shut down, and drains the work in flight.
     Drained,
-    /// Another process takes the log over while the old owner lives on.
+    /// Another process takes over the log while the old owner is still running.
     LeaderChange,
-    /// Another puller takes a stream.
+    /// Another puller takes over a stream.
     PullerChange,
-    /// A source collects WAL that was not acknowledged.
+    /// A source discards WAL that was not acknowledged.
     WalCollected,
-    /// The transaction manager dies between its prepares and commits, and goes on later.
+    /// The transaction manager crashes before it has committed all prepared branches, and resumes later.
     ManagerDies,
-    /// A gid is used again.
+    /// A gid is reused.
     GidReuse,
-    /// A slot is created while transactions are prepared: they come late.
+    /// A slot is created while transactions are prepared, so their branches arrive late.
     LateBranch,
     /// A stream's connection breaks.
     ConnectionLost,
     /// A server's flush position lies inside a record that it does not send.
     ShortFlush,
-    /// A source hears late what it may forget.
+    /// An acknowledgement reaches the source late.
     LateAcknowledgement,
-    /// A server neither sends nor answers for a while.
+    /// A server neither sends nor responds for a while.
     SilentServer,
-    /// A source sends again what it had sent, as new records.
+    /// A source sends earlier records again, at new positions.
     Repeated,
-    /// A transaction's end never reaches the streams of its source.
+    /// A transaction's abort never appears in its source's streams.
     LostAbort,
-    /// Somebody asks for tables to be copied again.
+    /// An operator requests a recopy of tables.
     Recopy,
-    /// The configuration names another set of source tablets: one leaves, or joins, perhaps again.
+    /// The configured set of source tablets changes: one leaves, joins or rejoins.
     StreamsComeAndGo,
     /// A table is added to a server's publication, or leaves it for a while.
     TableAdded,
-    /// A server's table gives way to another one of its name, which holds the same rows.
+    /// A server's table is replaced by another with the same name and the same rows.
     TableReplaced,
     /// A column of a server's table is dropped, or added.
     TableAltered,
 }
 
-impl Kind {
+impl FaultKind {
     /// Every kind.
     pub const ALL: [Self; 40] = [
         Self::Drop,
@@ -135,11 +134,11 @@ impl Kind {
     ];
 }
 
-/// Kinds that are active only where somebody asks for them: `tables` does, and bugs in copies. Runs with them are longer.
-pub const TABLES: [Kind; 5] =
-    [Kind::Recopy, Kind::StreamsComeAndGo, Kind::TableAdded, Kind::TableReplaced, Kind::TableAltered];
+/// Kinds that are active only on request, because they make runs longer. The `tables` campaign and the planted bugs in copies request them.
+pub const TABLE_FAULTS: [FaultKind; 5] =
+    [FaultKind::Recopy, FaultKind::StreamsComeAndGo, FaultKind::TableAdded, FaultKind::TableReplaced, FaultKind::TableAltered];
 
-/// How long a window is, in milliseconds.
+/// The length of a time window, in milliseconds.
 pub const WINDOW_MS: u64 = 10_000;
 const ACTIVE: f64 = 0.25;
 const FIRING: f64 = 0.25;
@@ -148,70 +147,69 @@ const FIRING_OFTEN: f64 = 0.6;
 /// The faults of one run.
 #[derive(Clone, Debug, Default)]
 pub struct Faults {
-    active: Vec<Kind>,
-    firing: Vec<Kind>,
+    active: Vec<FaultKind>,
+    firing: Vec<FaultKind>,
     window: Option<u64>,
     healed: bool,
     always: bool,
     /// Kinds that fire in more windows than others.
-    often: Vec<Kind>,
-    counts: BTreeMap<Kind, u64>,
+    often: Vec<FaultKind>,
+    counts: BTreeMap<FaultKind, u64>,
 }
 
 impl Faults {
-    /// Draws which kinds are active beside these; at least one.
-    pub fn draw(chance: &mut Chance, with: &[Kind]) -> Self {
-        let mut active: Vec<_> = Kind::ALL.into_iter().filter(|_| chance.happens(ACTIVE)).collect();
-        active.retain(|kind| !TABLES.contains(kind));
+    /// Draws at least one active kind at random, and adds the `extra` kinds.
+    pub fn draw(rng: &mut SimRng, extra: &[FaultKind]) -> Self {
+        let mut active: Vec<_> = FaultKind::ALL.into_iter().filter(|_| rng.happens(ACTIVE)).collect();
+        active.retain(|kind| !TABLE_FAULTS.contains(kind));
         if active.is_empty() {
-            active.push(Kind::ALL[chance.below(Kind::ALL.len() - TABLES.len())]);
+            active.push(FaultKind::ALL[rng.below(FaultKind::ALL.len() - TABLE_FAULTS.len())]);
         }
-        // A source that forgot what was needed ends the run of its stream: seldom, so that most runs go to their end. Where
-        // tables are copied again, its stream joins anew.
-        if !chance.happens(0.2) && !with.contains(&Kind::Recopy) {
-            active.retain(|kind| *kind != Kind::WalCollected);
+        // Losing needed WAL stops a stream for the rest of the run, so it is made rare and most runs complete. In runs with recopies, the stream joins again.
+        if !rng.happens(0.2) && !extra.contains(&FaultKind::Recopy) {
+            active.retain(|kind| *kind != FaultKind::WalCollected);
         }
-        active.extend(with.iter().filter(|kind| !active.contains(kind)).copied().collect::<Vec<_>>());
-        Self { active, often: with.to_vec(), ..Self::default() }
+        active.extend(extra.iter().filter(|kind| !active.contains(kind)).copied().collect::<Vec<_>>());
+        Self { active, often: extra.to_vec(), ..Self::default() }
     }
 
-    /// These kinds and no others, in every window.
-    pub fn always(kinds: &[Kind]) -> Self {
+    /// Makes exactly these kinds active, and firing in every window.
+    pub fn always(kinds: &[FaultKind]) -> Self {
         Self { active: kinds.to_vec(), always: true, ..Self::default() }
     }
 
     /// Whether the kind is active in this run.
-    pub fn is_active(&self, kind: Kind) -> bool {
+    pub fn is_active(&self, kind: FaultKind) -> bool {
         !self.healed && self.active.contains(&kind)
     }
 
-    /// Draws anew which kinds fire, when another window has begun.
-    pub fn enter_window(&mut self, window: u64, chance: &mut Chance) {
+    /// Redraws the firing kinds if a new window has started.
+    pub fn enter_window(&mut self, window: u64, rng: &mut SimRng) {
         if self.window != Some(window) {
             self.window = Some(window);
             let often = |kind| if self.often.contains(kind) { FIRING_OFTEN } else { FIRING };
             self.firing =
-                self.active.iter().filter(|kind| self.always || chance.happens(often(kind))).copied().collect();
+                self.active.iter().filter(|kind| self.always || rng.happens(often(kind))).copied().collect();
         }
     }
 
     /// Whether the kind fires in this window.
-    pub fn fires(&self, kind: Kind) -> bool {
+    pub fn fires(&self, kind: FaultKind) -> bool {
         !self.healed && self.firing.contains(&kind)
     }
 
-    /// Notes that it happened.
-    pub fn count(&mut self, kind: Kind) {
+    /// Counts an injected fault.
+    pub fn count(&mut self, kind: FaultKind) {
         *self.counts.entry(kind).or_default() += 1;
     }
 
-    /// From here on nothing goes wrong.
+    /// Stops injecting faults.
     pub fn heal(&mut self) {
         self.healed = true;
     }
 
-    /// How often each kind happened.
-    pub fn counts(&self) -> &BTreeMap<Kind, u64> {
+    /// How often each kind was injected.
+    pub fn counts(&self) -> &BTreeMap<FaultKind, u64> {
         &self.counts
     }
 }

@@ -1,17 +1,17 @@
-//! The source's history: the model that every read is held against.
+//! The source's history: the model that every read is checked against.
 
 use super::cdc::home;
 use std::collections::{BTreeMap, BTreeSet};
 use untorn::record::HybridTime;
 
 /// A transaction's number in the history.
-pub type Number = u32;
-/// A table's place in [`TABLES`], and a row's key.
+pub type TxnNumber = u32;
+/// A table's index in [`TABLES`], and a row's key.
 pub type RowKey = (usize, String);
-/// The columns beside the key.
+/// The non-key columns.
 pub type Value = [String; 2];
 
-/// The tables, by what their rows are for.
+/// The tables, named after their purpose.
 pub const TABLES: [&str; 8] = [
     "public.accounts",
     "public.markers",
@@ -24,39 +24,39 @@ pub const TABLES: [&str; 8] = [
 ];
 /// Balances, whose sum never changes.
 pub const ACCOUNTS: usize = 0;
-/// One row a transaction and branch, with how many there are: who is visible, and whether whole.
+/// Marker rows for each branch of a transaction, with their total count. They tell which transactions are visible, and whether atomically.
 pub const MARKERS: usize = 1;
-/// Numbers without a gap, one sequence a source tablet.
+/// Gapless numbers, one sequence per source tablet.
 pub const SEQUENCE: usize = 2;
-/// Raised by one.
+/// Counters that are incremented by one.
 pub const COUNTERS: usize = 3;
-/// The numbers of the transactions that appended to them.
+/// Lists of the numbers of the transactions that appended to them.
 pub const LISTS: usize = 4;
 /// Rows with a large value that most updates leave unchanged.
 pub const DOCUMENTS: usize = 5;
-/// Rows that are emptied by TRUNCATE now and then.
+/// Rows that are occasionally removed by TRUNCATE.
 pub const SCRATCH: usize = 6;
-/// Rows without a key, any number of which may be the same. What stands here under a content is how many there are.
+/// Keyless rows, any number of which may be identical. The model maps each row content to its number of copies.
 pub const ENTRIES: usize = 7;
 
-/// How many rows there are of a content once there are so many more; `None` where none is left.
-pub fn counted(held: Option<&Value>, more: i64) -> Option<Value> {
-    let held = held.map_or(0, |[count, _]| count.parse::<i64>().unwrap());
-    (held + more != 0).then(|| [(held + more).to_string(), String::new()])
+/// Adds `delta` to the number of copies of a keyless row. Returns `None` if none is left.
+pub fn add_count(current: Option<&Value>, delta: i64) -> Option<Value> {
+    let current = current.map_or(0, |[count, _]| count.parse::<i64>().unwrap());
+    (current + delta != 0).then(|| [(current + delta).to_string(), String::new()])
 }
 
-/// Where a transaction stands in one source tablet's order: from its PREPARE, or its ordinary commit, to its commit.
+/// A transaction's interval in one source tablet's order: from its PREPARE, or its ordinary commit, to its commit.
 #[derive(Clone, Copy, Debug)]
 pub struct Span {
     /// The source tablet.
     pub server: usize,
-    /// Where it begins.
+    /// The start of the interval.
     pub from: u64,
-    /// Where it ends; none while that branch is prepared.
+    /// The end of the interval, or `None` while the branch is prepared.
     pub to: Option<u64>,
 }
 
-/// What a transaction came to.
+/// A transaction and its outcome.
 #[derive(Clone, Debug)]
 pub struct Txn {
     /// How many markers it wrote, by source tablet.
@@ -65,21 +65,21 @@ pub struct Txn {
     pub committed: bool,
     /// Its commit time at the source.
     pub time: HybridTime,
-    /// Where it stands.
+    /// Its interval on each source tablet.
     pub spans: Vec<Span>,
 }
 
-/// Which source tablets' parts of which tables readers see: streams come and go, and tables are added.
+/// The table parts that are visible to readers. They vary when streams join and leave, or tables are added.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Parts {
-    /// Every one.
+pub enum VisibleParts {
+    /// Every part.
     All,
-    /// These, of so many source tablets: rows stand where their key says.
+    /// The number of source tablets, and the visible (tablet, table) pairs. A row's key determines its tablet.
     Only(usize, BTreeSet<(usize, usize)>),
 }
 
-impl Parts {
-    /// Whether a source tablet's part of a table is seen.
+impl VisibleParts {
+    /// Whether a source tablet's part of a table is visible.
     pub fn has(&self, server: usize, table: usize) -> bool {
         match self {
             Self::All => true,
@@ -87,8 +87,8 @@ impl Parts {
         }
     }
 
-    /// Whether every table is seen whole, but for the one without keys.
-    pub fn has_every_key(&self) -> bool {
+    /// Whether every table except the keyless one is completely visible.
+    pub fn has_all_keyed_tables(&self) -> bool {
         match self {
             Self::All => true,
             Self::Only(servers, parts) => {
@@ -97,8 +97,8 @@ impl Parts {
         }
     }
 
-    /// Whether a row is seen, if it is there.
-    pub fn shows(&self, key: &RowKey) -> bool {
+    /// Whether a row with this key would be visible.
+    pub fn covers(&self, key: &RowKey) -> bool {
         match self {
             Self::All => true,
             Self::Only(servers, _) => self.has(home(key, *servers), key.0),
@@ -106,31 +106,30 @@ impl Parts {
     }
 }
 
-/// Everything that the source did, as it is known to nobody but the oracle.
+/// Everything that the source did. Only the oracle knows it.
 #[derive(Default)]
 pub struct History {
     /// Every transaction, by number.
     pub txns: Vec<Txn>,
-    /// What each key held after whose commit, in order.
-    pub keys: BTreeMap<RowKey, Vec<(Number, Option<Value>)>>,
-    /// What it holds now.
+    /// Each key's versions in commit order, with the transaction that wrote each.
+    pub keys: BTreeMap<RowKey, Vec<(TxnNumber, Option<Value>)>>,
+    /// Each key's current value.
     pub current: BTreeMap<RowKey, Value>,
-    /// Where a row lives, for those that may move.
+    /// The current tablet of rows that may move.
     pub home: BTreeMap<RowKey, usize>,
-    /// Whose rows are being changed.
+    /// The keys that open transactions have locked.
     pub locked: BTreeSet<RowKey>,
-    /// How many have committed.
+    /// The number of committed transactions.
     pub committed: u64,
-    /// Parts of tables, by server and table, that left their publication. What was written to them meanwhile is not sent, and
-    /// nobody can say when the replica must have noticed: their rows are looked at when everything has arrived.
+    /// Table parts, as (server, table), that left their publication. Writes to them are not sent meanwhile, and there is no bound on when the replica notices, so their rows are checked only after convergence.
     pub withdrawn: BTreeSet<(usize, usize)>,
 }
 
 impl History {
-    /// The next transaction's number.
-    pub fn begin(&mut self) -> Number {
+    /// Starts a transaction and returns its number.
+    pub fn begin(&mut self) -> TxnNumber {
         self.txns.push(Txn { markers: BTreeMap::new(), committed: false, time: HybridTime::MIN, spans: Vec::new() });
-        self.txns.len() as Number - 1
+        self.txns.len() as TxnNumber - 1
     }
 
     /// Locks all of these keys, or none.
@@ -142,13 +141,13 @@ impl History {
         true
     }
 
-    /// Gives keys free.
+    /// Releases the locks on these keys.
     pub fn unlock(&mut self, keys: &[RowKey]) {
         self.locked.retain(|key| !keys.contains(key));
     }
 
-    /// The transaction is committed: from here on its effects are what its keys hold.
-    pub fn commit(&mut self, number: Number, time: HybridTime, effects: &BTreeMap<RowKey, Option<Value>>) {
+    /// Commits a transaction: its effects become the current values of its keys.
+    pub fn commit(&mut self, number: TxnNumber, time: HybridTime, effects: &BTreeMap<RowKey, Option<Value>>) {
         let txn = &mut self.txns[number as usize];
         (txn.committed, txn.time) = (true, time);
         self.committed += 1;
@@ -161,25 +160,25 @@ impl History {
         }
     }
 
-    /// What a replica shows that has exactly these transactions.
-    pub fn rows_after(&self, visible: &BTreeSet<Number>) -> impl Iterator<Item = (&RowKey, &Value)> {
+    /// Returns the rows of a replica on which exactly these transactions are visible.
+    pub fn rows_after(&self, visible: &BTreeSet<TxnNumber>) -> impl Iterator<Item = (&RowKey, &Value)> {
         self.keys.iter().filter_map(|(key, versions)| {
             let (_, value) = versions.iter().rev().find(|(number, _)| visible.contains(number))?;
             Some((key, value.as_ref()?))
         })
     }
 
-    /// A transaction outside `visible` that stands before one inside, in the order of some source tablet that takes part.
-    pub fn hole(&self, visible: &BTreeSet<Number>, parts: &Parts) -> Option<(Number, Number, usize)> {
-        let mut newest: BTreeMap<usize, (u64, Number)> = BTreeMap::new();
+    /// Finds a committed transaction outside `visible` that precedes a visible one on some visible source tablet. Returns both, and the tablet.
+    pub fn find_gap(&self, visible: &BTreeSet<TxnNumber>, parts: &VisibleParts) -> Option<(TxnNumber, TxnNumber, usize)> {
+        let mut newest: BTreeMap<usize, (u64, TxnNumber)> = BTreeMap::new();
         for &number in visible {
             for span in self.txns[number as usize].spans.iter().filter(|span| parts.has(span.server, MARKERS)) {
-                let held = newest.entry(span.server).or_insert((span.from, number));
-                *held = (*held).max((span.from, number));
+                let entry = newest.entry(span.server).or_insert((span.from, number));
+                *entry = (*entry).max((span.from, number));
             }
         }
         self.txns.iter().enumerate().filter(|(_, txn)| txn.committed).find_map(|(number, txn)| {
-            let number = number as Number;
+            let number = number as TxnNumber;
             let before = txn.spans.iter().find_map(|span| {
                 let (from, inside) = newest.get(&span.server)?;
                 span.to.is_some_and(|to| to < *from).then_some((*inside, span.server))
@@ -188,9 +187,9 @@ impl History {
         })
     }
 
-    /// A transaction outside `visible` that wrote a key before one inside did.
-    pub fn overtaken(&self, visible: &BTreeSet<Number>, parts: &Parts) -> Option<(Number, Number)> {
-        self.keys.iter().filter(|(key, _)| parts.shows(key)).find_map(|(_, versions)| {
+    /// Finds a transaction outside `visible` that wrote a key before a visible one did. Returns both.
+    pub fn find_overtaken(&self, visible: &BTreeSet<TxnNumber>, parts: &VisibleParts) -> Option<(TxnNumber, TxnNumber)> {
+        self.keys.iter().filter(|(key, _)| parts.covers(key)).find_map(|(_, versions)| {
             let last = versions.iter().rposition(|(number, _)| visible.contains(number))?;
             let missing = versions[..last].iter().find(|(number, _)| !visible.contains(number))?;
             Some((missing.0, versions[last].0))

@@ -1,8 +1,7 @@
-//! The transaction leader as pullers in other processes reach it: over the network, where calls overtake each other; behind
-//! it, the product's own rule puts reports back into their order.
+//! The transaction leader as pullers in other processes reach it. The network reorders calls, and on the leader's side the product's own code restores the order of reports.
 
-use super::network::{Network, Place};
-use super::process::Life;
+use super::network::{Network, Endpoint};
+use super::process::Node;
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use std::sync::{Arc, Mutex};
@@ -11,69 +10,69 @@ use untorn::applier::leader::{
     CopyFinished, CreatedSlot, Directives, LeaderError, OpenStreamRequest, PullerId, Reported, StreamOpened,
     StreamState, TransactionLeader,
 };
-use untorn::coordinator::{PublishedTable, Report, Spoken};
+use untorn::coordinator::{PublishedTable, Report, RelationInfo};
 use untorn::proto::transaction::TransactionRecord;
 use untorn::record::{Column, Epoch, HybridTime, OpId, SourceTabletId, TableSchema, TransactionId};
 
-/// A leader, as its server hands calls to it.
+/// The server side of a leader.
 #[derive(Clone)]
-pub struct Served {
+pub struct LeaderServer {
     leader: Arc<dyn TransactionLeader>,
     order: Arc<ReportOrder>,
 }
 
-impl Served {
+impl LeaderServer {
     /// Serves a leader.
     pub fn new(leader: Arc<dyn TransactionLeader>) -> Self {
         Self { leader, order: Arc::default() }
     }
 }
 
-/// Whoever leads now.
-pub type Current = Arc<Mutex<Option<Served>>>;
+/// The current leader, if any.
+pub type CurrentLeader = Arc<Mutex<Option<LeaderServer>>>;
 
-/// The way to the leader.
+/// A network client of the leader.
 pub struct LeaderClient {
-    /// Where it is.
-    pub current: Current,
-    /// The link.
+    /// The leader to call.
+    pub current: CurrentLeader,
+    /// The network that carries the calls.
     pub network: Network,
-    /// The process that calls.
-    pub life: Arc<Life>,
+    /// The calling node.
+    pub node: Arc<Node>,
 }
 
-type Answer<T> = Result<T, LeaderError>;
+type LeaderResult<T> = Result<T, LeaderError>;
 
 impl LeaderClient {
     async fn call<T: Send + 'static>(
         &self,
-        what: &'static str,
-        run: impl Fn(Served) -> BoxFuture<'static, Answer<T>> + Send + Sync + 'static,
-    ) -> Answer<T> {
-        self.life.output().await;
+        label: &'static str,
+        run: impl Fn(LeaderServer) -> BoxFuture<'static, LeaderResult<T>> + Send + Sync + 'static,
+    ) -> LeaderResult<T> {
+        self.node.io_point().await;
         let current = Arc::clone(&self.current);
-        let deliver = move || -> BoxFuture<'static, Answer<T>> {
+        let deliver = move || -> BoxFuture<'static, LeaderResult<T>> {
             let leader = current.lock().unwrap().clone();
             match leader {
                 Some(leader) => run(leader),
                 None => Box::pin(async { Err(LeaderError::Unavailable("nobody leads".into())) }),
             }
         };
-        let answer = self.network.call(self.life.place(), Place::Leader, what, deliver).await;
-        self.life.output().await;
-        answer.unwrap_or_else(|| Err(LeaderError::Unavailable("no answer came".into())))
+        let response = self.network.call(self.node.endpoint(), Endpoint::Leader, label, deliver).await;
+        self.node.io_point().await;
+        response.unwrap_or_else(|| Err(LeaderError::Unavailable("no answer came".into())))
     }
 }
 
 #[async_trait]
 impl TransactionLeader for LeaderClient {
-    async fn open_stream(&self, name: &str, taker: OpenStreamRequest) -> Answer<StreamOpened> {
+    async fn open_stream(&self, name: &str, request: OpenStreamRequest) -> LeaderResult<StreamOpened> {
         let name = name.to_owned();
         self.call("open a stream", move |leader| {
-            let (name, taker) = (name.clone(), taker.clone());
+            let (name, request) = (name.clone(), request.clone());
             Box::pin(async move {
-                let Served { leader, order } = leader;
-                let opened = leader.open_stream(&name, taker).await?;
+                let LeaderServer { leader, order } = leader;
+                let opened = leader.open_stream(&name, request).await?;
                 order.opened(opened.stream, opened.puller, opened.resume.after);
                 Ok(opened)
             })
@@ -81,10 +80,10 @@ impl TransactionLeader for LeaderClient {
         .await
     }
 
-    async fn report(&self, report: Report) -> Answer<Reported> {
+    async fn report(&self, report: Report) -> LeaderResult<Reported> {
         self.call("a report", move |leader| {
             let report = report.clone();
-            Box::pin(async move { leader.order.hand_in(&*leader.leader, report).await })
+            Box::pin(async move { leader.order.submit(&*leader.leader, report).await })
         })
         .await
     }
@@ -94,17 +93,17 @@ impl TransactionLeader for LeaderClient {
         stream: SourceTabletId,
         name: &str,
         columns: Vec<Column>,
-        spoken: Option<Spoken>,
-    ) -> Answer<TableSchema> {
+        relation: Option<RelationInfo>,
+    ) -> LeaderResult<TableSchema> {
         let name = name.to_owned();
         self.call("a table", move |leader| {
-            let (name, columns, spoken) = (name.clone(), columns.clone(), spoken.clone());
-            Box::pin(async move { leader.leader.table(stream, &name, columns, spoken).await })
+            let (name, columns, relation) = (name.clone(), columns.clone(), relation.clone());
+            Box::pin(async move { leader.leader.table(stream, &name, columns, relation).await })
         })
         .await
     }
 
-    async fn slot(&self, puller: PullerId, slot: CreatedSlot) -> Answer<HybridTime> {
+    async fn slot(&self, puller: PullerId, slot: CreatedSlot) -> LeaderResult<HybridTime> {
         self.call("a slot", move |leader| {
             let slot = slot.clone();
             Box::pin(async move { leader.leader.slot(puller, slot).await })
@@ -112,7 +111,7 @@ impl TransactionLeader for LeaderClient {
         .await
     }
 
-    async fn published(&self, puller: PullerId, flushed: OpId, tables: Vec<PublishedTable>) -> Answer<Vec<String>> {
+    async fn published(&self, puller: PullerId, flushed: OpId, tables: Vec<PublishedTable>) -> LeaderResult<Vec<String>> {
         self.call("a publication", move |leader| {
             let tables = tables.clone();
             Box::pin(async move { leader.leader.published(puller, flushed, tables).await })
@@ -120,7 +119,7 @@ impl TransactionLeader for LeaderClient {
         .await
     }
 
-    async fn copy_begun(&self, puller: PullerId, tables: Vec<String>) -> Answer<HybridTime> {
+    async fn copy_begun(&self, puller: PullerId, tables: Vec<String>) -> LeaderResult<HybridTime> {
         self.call("a copy's begin", move |leader| {
             let tables = tables.clone();
             Box::pin(async move { leader.leader.copy_begun(puller, tables).await })
@@ -128,7 +127,7 @@ impl TransactionLeader for LeaderClient {
         .await
     }
 
-    async fn copied(&self, puller: PullerId, copied: CopyFinished) -> Answer<()> {
+    async fn copied(&self, puller: PullerId, copied: CopyFinished) -> LeaderResult<()> {
         self.call("a copy's end", move |leader| {
             let copied = copied.clone();
             Box::pin(async move { leader.leader.copied(puller, copied).await })
@@ -136,7 +135,7 @@ impl TransactionLeader for LeaderClient {
         .await
     }
 
-    async fn stream_state(&self, stream: SourceTabletId, puller: Epoch, state: StreamState) -> Answer<Directives> {
+    async fn stream_state(&self, stream: SourceTabletId, puller: Epoch, state: StreamState) -> LeaderResult<Directives> {
         self.call("a state", move |leader| {
             let state = state.clone();
             Box::pin(async move { leader.leader.stream_state(stream, puller, state).await })
@@ -144,7 +143,7 @@ impl TransactionLeader for LeaderClient {
         .await
     }
 
-    async fn transaction_record(&self, transaction: TransactionId) -> Answer<Option<TransactionRecord>> {
+    async fn transaction_record(&self, transaction: TransactionId) -> LeaderResult<Option<TransactionRecord>> {
         self.call("a record", move |leader| {
             Box::pin(async move { leader.leader.transaction_record(transaction).await })
         })

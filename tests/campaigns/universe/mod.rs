@@ -1,6 +1,4 @@
-//! A universe in one thread: sources, links, disks and clocks are simulated; the applier between them is the product's
-//! own, from its runtime down to its tablets' storage rules, and so are the log's rules and the assembler of PostgreSQL's
-//! messages. Time is virtual and everything that is left to chance comes from the seed, so a run can be repeated.
+//! A single-threaded simulation. Sources, network links, disks and clocks are simulated. The applier is the product's own code, from its runtime down to the tablets' storage rules, and so are the transaction log's rules and the assembler of PostgreSQL's messages. Time is virtual and all randomness comes from the seed, so a run can be replayed.
 
 pub mod auditor;
 pub mod cdc;
@@ -27,15 +25,15 @@ pub mod workload;
 
 use auditor::Auditor;
 use cdc::{CdcTablet, SimCdc};
-use chance::Chance;
-use draft::Shape;
-use faults::Kind;
+use chance::SimRng;
+use draft::WorkloadSpec;
+use faults::FaultKind;
 use history::RowKey;
 use leader::LeaderClient;
 use network::Network;
 use plan::{Plan, Windows};
 use postgres::SimPostgres;
-use process::Life;
+use process::Node;
 use properties::monotone::LogWatch;
 use properties::{bounded, named, refused, shown};
 use server::Server;
@@ -62,67 +60,67 @@ use world::World;
 
 pub mod world;
 
-/// What a run is for.
+/// The kind of property that a run tests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Mode {
-    /// Faults that come and go.
+    /// Faults are transient.
     Safety,
-    /// Faults that stay until everything is healed; then the replica must come to the source's head within a bound.
+    /// Faults last until everything is healed. The replica must then catch up with the source within a time limit.
     Liveness,
 }
 
-/// What is asked of a run.
+/// The configuration of a run.
 #[derive(Clone, Copy, Debug)]
-pub struct Ask {
-    /// Its seed.
+pub struct RunConfig {
+    /// The seed of all randomness.
     pub seed: u64,
-    /// What it is for.
+    /// Whether faults are transient or permanent.
     pub mode: Mode,
-    /// The faults, where they are not drawn from the seed.
-    pub only: Option<&'static [Kind]>,
-    /// Faults that are active, too, beside those that are drawn.
-    pub with: &'static [Kind],
-    /// How transactions are decided, where that is not drawn from the seed.
+    /// If set, exactly these faults are active, instead of those drawn from the seed.
+    pub only_faults: Option<&'static [FaultKind]>,
+    /// Faults that are active in addition to those drawn from the seed.
+    pub extra_faults: &'static [FaultKind],
+    /// If set, overrides the commit order drawn from the seed.
     pub commit_order: Option<CommitOrder>,
-    /// Whether the trace is kept to be read.
+    /// Whether to record a human-readable trace.
     pub tracing: bool,
 }
 
-impl Ask {
-    /// Everything by the seed.
-    pub fn seed(seed: u64) -> Self {
-        Self { seed, mode: Mode::Safety, only: None, with: &[], commit_order: None, tracing: false }
+impl RunConfig {
+    /// Returns a configuration in which everything is drawn from the seed.
+    pub fn from_seed(seed: u64) -> Self {
+        Self { seed, mode: Mode::Safety, only_faults: None, extra_faults: &[], commit_order: None, tracing: false }
     }
 }
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Debug)]
 pub struct Outcome {
-    /// Its seed.
+    /// The run's seed.
     pub seed: u64,
-    /// How it was built.
+    /// The run's topology and parameters.
     pub plan: Plan,
-    /// The hash of its trace, and how many events that has.
+    /// The hash of the trace, and its number of events.
     pub hash: (u64, u64),
-    /// What did not hold.
-    pub broken: Vec<String>,
-    /// Faults that happened.
-    pub faults: BTreeMap<Kind, u64>,
-    /// States that it reached.
+    /// The invariant violations that were found.
+    pub violations: Vec<String>,
+    /// How often each fault was injected.
+    pub faults: BTreeMap<FaultKind, u64>,
+    /// How often each notable state was reached.
     pub reached: BTreeMap<&'static str, u64>,
-    /// Transactions that the source committed.
+    /// The number of transactions that the source committed.
     pub transactions: u64,
-    /// Reads of the whole replica.
+    /// The number of reads of the entire replica.
     pub reads: u64,
-    /// Virtual seconds.
+    /// The run's duration in virtual seconds.
     pub seconds: f64,
     /// The end of the trace.
     pub lines: Vec<String>,
 }
 
 impl Outcome {
-    /// Whether its hours count: at least 1,000 transactions an hour, and something went wrong.
-    pub fn counts(&self) -> bool {
+    /// Whether the run counts toward the simulated hours: it had at least 1,000 transactions an hour and at least one fault.
+    pub fn is_significant(&self) -> bool {
         self.transactions as f64 >= 1_000.0 * self.seconds / 3_600.0 && self.faults.values().sum::<u64>() > 0
     }
 }
@@ -131,20 +129,20 @@ thread_local! {
     static PANICS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Notes panics of product tasks instead of printing them: each is a failure of its run.
-pub fn note_panics() {
+/// Installs a hook that records panics instead of printing them. Each panic fails its run.
+pub fn record_panics() {
     std::panic::set_hook(Box::new(|panic| PANICS.with_borrow_mut(|panics| panics.push(panic.to_string()))));
 }
 
 /// Runs a seed.
-pub fn run(ask: Ask) -> Outcome {
-    let (mut outcome, panics) = simulate(ask.seed, async { Universe::new(&ask).live(ask.seed, ask.mode).await });
-    outcome.broken.extend(panics);
+pub fn run(config: RunConfig) -> Outcome {
+    let (mut outcome, panics) = simulate(config.seed, async { Universe::new(&config).run(config.seed, config.mode).await });
+    outcome.violations.extend(panics);
     outcome
 }
 
-/// Runs a life in virtual time, its tasks scheduled by the seed; answers its panics, too.
-pub fn simulate<T>(seed: u64, life: impl Future<Output = T>) -> (T, Vec<String>) {
+/// Runs a future in virtual time, with task scheduling determined by the seed. Returns its output and any panics.
+pub fn simulate<T>(seed: u64, future: impl Future<Output = T>) -> (T, Vec<String>) {
     PANICS.with_borrow_mut(Vec::clear);
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_time().start_paused(true);
@@ -153,12 +151,12 @@ pub fn simulate<T>(seed: u64, life: impl Future<Output = T>) -> (T, Vec<String>)
     #[cfg(not(tokio_unstable))]
     let _ = seed;
     let runtime = builder.build().unwrap();
-    let outcome = runtime.block_on(life);
+    let outcome = runtime.block_on(future);
     drop(runtime);
     (outcome, PANICS.with_borrow_mut(std::mem::take).into_iter().map(|panic| format!("panic: {panic}")).collect())
 }
 
-/// Everything in a run.
+/// All components of a run.
 pub struct Universe {
     world: World,
     plan: Plan,
@@ -168,28 +166,28 @@ pub struct Universe {
     watch: Arc<Mutex<LogWatch>>,
     database: Database,
     workload: Workload,
-    /// Whoever leads now, for pullers.
-    current: leader::Current,
-    /// Its life.
-    life: Mutex<Arc<Life>>,
-    /// Readers of those who lead or led, oldest first.
+    /// The current leader, as pullers see it.
+    current: leader::CurrentLeader,
+    /// The current leader's node.
+    node: Mutex<Arc<Node>>,
+    /// The readers of the current and recent leaders, oldest first.
     readers: Mutex<Vec<(Reader, Inspector)>>,
-    /// Another process is to take the log over.
+    /// Signals that another process should take over the log.
     take_over: Notify,
-    /// The leader is to end by itself.
-    drains: Notify,
-    processes: AtomicU32,
-    /// Whether streams come and go, or tables are added: not all of the source is always seen then.
-    come_and_go: bool,
-    /// Whether tables are copied again: those without a key are hidden meanwhile.
+    /// Signals that the leader should drain and exit.
+    drain: Notify,
+    next_node: AtomicU32,
+    /// Whether streams join and leave or tables are added, so that part of the source is sometimes not visible.
+    membership_changes: bool,
+    /// Whether tables are recopied. Keyless tables are hidden during a recopy.
     recopies: bool,
-    /// Source tablets that the configuration does not name now.
+    /// Source tablets that are currently not in the configuration.
     absent: Mutex<BTreeSet<usize>>,
-    /// How far processes' clocks are off, in microseconds.
-    clock_off_micros: Arc<AtomicI64>,
+    /// The clock skew of the appliers' processes, in microseconds.
+    clock_skew_micros: Arc<AtomicI64>,
 }
 
-/// Tables that a server may publish later than others.
+/// Tables that a server may add to its publication after the others.
 const LATER_TABLES: [usize; 5] =
     [history::COUNTERS, history::LISTS, history::DOCUMENTS, history::SCRATCH, history::ENTRIES];
 
@@ -198,26 +196,26 @@ fn server_of(key: &RowKey, servers: usize) -> usize {
 }
 
 impl Universe {
-    fn new(ask: &Ask) -> Arc<Self> {
-        let world = World::new(ask);
-        let mut plan = world.chance(|chance| Plan::draw(chance, Windows::draw(ask.seed)));
-        plan.commit_order = ask.commit_order.unwrap_or(plan.commit_order);
-        world.round_clocks(plan.clock_micros);
-        if world.is_active(Kind::LostAbort) {
-            // Only the leader's own process is asked about transactions that died without a word.
+    fn new(config: &RunConfig) -> Arc<Self> {
+        let world = World::new(config);
+        let mut plan = world.with_rng(|rng| Plan::draw(rng, Windows::draw(config.seed)));
+        plan.commit_order = config.commit_order.unwrap_or(plan.commit_order);
+        world.set_clock_micros(plan.clock_micros);
+        if world.is_active(FaultKind::LostAbort) {
+            // Only the leader's own pullers ask the source about transactions whose abort record was lost.
             plan.pullers = 0;
         }
         let common_clock = plan.commit_order == CommitOrder::CommonClock;
-        // Pullers in other processes would not hear of new tablets. Drawn apart, as windows are.
-        plan.reshapes = !(common_clock && plan.pullers > 0) && Chance::of(!ask.seed).happens(0.3);
-        let comes = |kind| !common_clock && world.is_active(kind);
-        let (streams_come, tables_come) = (comes(Kind::StreamsComeAndGo), comes(Kind::TableAdded));
-        // A stream that has stopped, and is copied again, joins anew.
-        let stopped_joins = comes(Kind::Recopy) && (comes(Kind::WalCollected) || comes(Kind::RefusedWrite));
-        let come_and_go =
-            streams_come || tables_come || stopped_joins || comes(Kind::TableReplaced) || comes(Kind::TableAltered);
-        if streams_come {
-            // Pullers in other processes have a configuration of their own, which would have to change with the leader's.
+        // Pullers in other processes would not learn of new tablets. Drawn from a separate generator, like the windows.
+        plan.reshapes = !(common_clock && plan.pullers > 0) && SimRng::new(!config.seed).happens(0.3);
+        let is_enabled = |kind| !common_clock && world.is_active(kind);
+        let (streams_change, tables_added) = (is_enabled(FaultKind::StreamsComeAndGo), is_enabled(FaultKind::TableAdded));
+        // A stopped stream that is recopied joins again.
+        let stopped_rejoins = is_enabled(FaultKind::Recopy) && (is_enabled(FaultKind::WalCollected) || is_enabled(FaultKind::RefusedWrite));
+        let membership_changes =
+            streams_change || tables_added || stopped_rejoins || is_enabled(FaultKind::TableReplaced) || is_enabled(FaultKind::TableAltered);
+        if streams_change {
+            // Pullers in other processes have their own configuration, which would have to change with the leader's.
             plan.pullers = 0;
         }
         let network = Network::new(&world);
@@ -226,12 +224,12 @@ impl Universe {
             .collect();
         let watch = Arc::<Mutex<LogWatch>>::default();
         let running = Arc::<Mutex<BTreeSet<_>>>::default();
-        let shape = Shape {
+        let spec = WorkloadSpec {
             tablets: plan.source_tablets,
             accounts: 40 + plan.source_tablets * 4,
             counters: 20,
             home: server_of,
-            moves: !common_clock && !come_and_go,
+            moves: !common_clock && !membership_changes,
             rekeys: !common_clock,
             keyless: !common_clock,
             truncates: true,
@@ -239,7 +237,7 @@ impl Universe {
         let pause_ms = 2 * plan.seconds * 1000 * plan.users as u64 / plan.transactions;
         let database = if common_clock {
             let tablet = |number| CdcTablet::new(&world, (number, number < plan.source_tablets), &running);
-            // The last two are what one of the others is split into.
+            // The last two are the children of the tablet that is split.
             Database::Tablets((0..plan.source_tablets + 2).map(tablet).collect())
         } else {
             Database::Servers(Vec::new())
@@ -248,14 +246,13 @@ impl Universe {
             world: world.clone(),
             database,
             history: Arc::default(),
-            shape,
-            wanted: plan.transactions,
+            spec,
+            target_commits: plan.transactions,
             pause_ms,
             gids: Arc::default(),
             running,
             clock: Arc::new(Mutex::new(HybridTime::MIN)),
-            // What an aborted transaction wrote may arrive after it was forgotten. Only the leader's own pullers ask the
-            // source about what is left then.
+            // An aborted transaction's writes may arrive after it was garbage-collected. Only the leader's own pullers ask the source about such orphans.
             aborts: plan.pullers == 0,
             watch: Arc::clone(&watch),
         };
@@ -267,22 +264,22 @@ impl Universe {
                 let rows = changes.filter_map(|change| {
                     Some((change.key.clone(), opening.effects.get(&change.key).cloned().flatten()?))
                 });
-                let off = world.chance(|chance| chance.between(0, 400_000)) / plan.clock_micros * plan.clock_micros;
-                Server::new(&world, (number, plan.alike), off as i64 - 200_000, rows.collect())
+                let skew = world.with_rng(|rng| rng.between(0, 400_000)) / plan.clock_micros * plan.clock_micros;
+                Server::new(&world, (number, plan.uniform_wal), skew as i64 - 200_000, rows.collect())
             });
             let servers: Vec<_> = servers.collect();
-            if comes(Kind::TableAltered) {
-                servers.iter().for_each(|server| server.begins_altered());
+            if is_enabled(FaultKind::TableAltered) {
+                servers.iter().for_each(|server| server.start_with_first_layout());
             }
-            for server in servers.iter().filter(|_| tables_come) {
-                let added = LATER_TABLES.into_iter().filter(|_| world.chance(|chance| chance.happens(0.5)));
-                server.begins_without(added);
+            for server in servers.iter().filter(|_| tables_added) {
+                let added = LATER_TABLES.into_iter().filter(|_| world.with_rng(|rng| rng.happens(0.5)));
+                server.start_unpublished(added);
             }
             workload.database = Database::Servers(servers);
         }
-        let absent = (1..plan.source_tablets).filter(|_| streams_come && world.chance(|chance| chance.happens(0.3)));
+        let absent = (1..plan.source_tablets).filter(|_| streams_change && world.with_rng(|rng| rng.happens(0.3)));
         let absent = Mutex::new(absent.collect());
-        let life = Life::new(&world, 0, &watch);
+        let node = Node::new(&world, 0, &watch);
         Arc::new(Self {
             network,
             tablets,
@@ -291,78 +288,78 @@ impl Universe {
             database: workload.database.clone(),
             workload,
             current: Arc::default(),
-            life: Mutex::new(life),
+            node: Mutex::new(node),
             readers: Mutex::default(),
             take_over: Notify::new(),
-            drains: Notify::new(),
-            processes: AtomicU32::new(0),
-            come_and_go,
-            recopies: comes(Kind::Recopy),
+            drain: Notify::new(),
+            next_node: AtomicU32::new(0),
+            membership_changes,
+            recopies: is_enabled(FaultKind::Recopy),
             absent,
-            clock_off_micros: Arc::default(),
+            clock_skew_micros: Arc::default(),
             plan,
             world,
         })
     }
 
-    fn begin_life(&self) -> Arc<Life> {
-        Life::new(&self.world, self.processes.fetch_add(1, Ordering::Relaxed), &self.watch)
+    fn start_node(&self) -> Arc<Node> {
+        Node::new(&self.world, self.next_node.fetch_add(1, Ordering::Relaxed), &self.watch)
     }
 
     fn host(&self) -> Host {
-        let (world, off) = (self.world.clone(), Arc::clone(&self.clock_off_micros));
+        let (world, skew) = (self.world.clone(), Arc::clone(&self.clock_skew_micros));
         let now =
-            move || HybridTime::from_micros(world.now().micros().saturating_add_signed(off.load(Ordering::Relaxed)));
+            move || HybridTime::from_micros(world.now().micros().saturating_add_signed(skew.load(Ordering::Relaxed)));
         Host {
             clock: Clock::new(now),
-            seed: self.world.chance(|chance| chance.between(0, u64::MAX)),
+            seed: self.world.with_rng(|rng| rng.between(0, u64::MAX)),
             log_blocks: false,
             snapshot_after_bytes: self.plan.snapshot_after_bytes,
             apply_batch: self.plan.windows.batch,
         }
     }
 
-    fn sources(&self, life: &Arc<Life>) -> Vec<Arc<dyn Source>> {
-        let (world, life) = (&self.world, life);
+    fn sources(&self, node: &Arc<Node>) -> Vec<Arc<dyn Source>> {
+        let (world, node) = (&self.world, node);
         match &self.database {
             Database::Servers(servers) => servers
                 .iter()
                 .filter(|server| !self.absent.lock().unwrap().contains(&server.number))
                 .map(|server| {
-                    let (world, server, life) = (world.clone(), Arc::clone(server), Arc::clone(life));
-                    Arc::new(SimPostgres { world, server, life }) as Arc<dyn Source>
+                    let (world, server, node) = (world.clone(), Arc::clone(server), Arc::clone(node));
+                    Arc::new(SimPostgres { world, server, node }) as Arc<dyn Source>
                 })
                 .collect(),
             Database::Tablets(tablets) => tablets
                 .iter()
-                .filter(|tablet| tablet.stands())
+                .filter(|tablet| tablet.exists())
                 .map(|tablet| {
-                    let (world, tablet, life) = (world.clone(), Arc::clone(tablet), Arc::clone(life));
-                    Arc::new(SimCdc { world, tablet, life }) as Arc<dyn Source>
+                    let (world, tablet, node) = (world.clone(), Arc::clone(tablet), Arc::clone(node));
+                    Arc::new(SimCdc { world, tablet, node }) as Arc<dyn Source>
                 })
                 .collect(),
         }
     }
 
-    fn tablets(&self, life: &Arc<Life>) -> Tablets {
+    fn tablets(&self, node: &Arc<Node>) -> Tablets {
         let named = self.tablets.iter().enumerate().map(|(number, process)| {
             let network = (!self.plan.embedded).then(|| self.network.clone());
-            let client = TabletClient { process: Arc::clone(process), life: Arc::clone(life), network };
+            let client = TabletClient { process: Arc::clone(process), node: Arc::clone(node), network };
             let leader: Arc<dyn TabletLeader> = Arc::new(client);
             NamedTablet { name: format!("replica-{number}"), from_key: None, leader }
         });
         Tablets::new(named, self.plan.embedded)
     }
 
-    fn components(&self, life: &Arc<Life>, leadership: Leadership, pull: Option<Vec<String>>) -> Components {
+    fn components(&self, node: &Arc<Node>, leadership: Leadership, pull: Option<Vec<String>>) -> Components {
         Components {
             leadership,
-            tablets: self.tablets(life),
-            sources: self.sources(life),
+            tablets: self.tablets(node),
+            sources: self.sources(node),
             pull,
             copy: CopyOptions { rate: None, parallel: 2 },
             memory_budget: self.plan.memory_budget,
-            owner: format!("node-{}", life.number()),
+            owner: format!("node-{}", node.number()),
         }
     }
 
@@ -370,55 +367,55 @@ impl Universe {
         match &self.database {
             Database::Servers(servers) => servers.iter().map(|server| server.name.clone()).collect(),
             Database::Tablets(tablets) => {
-                tablets.iter().filter(|tablet| tablet.stands()).map(|tablet| tablet.name.clone()).collect()
+                tablets.iter().filter(|tablet| tablet.exists()).map(|tablet| tablet.name.clone()).collect()
             }
         }
     }
 
     /// Keeps a leader running.
     async fn lead(self: Arc<Self>) {
-        if self.world.is_active(Kind::LateBranch) {
-            // The source has been written to for a while when the first slot is made.
+        if self.world.is_active(FaultKind::LateBranch) {
+            // Let the source take writes for a while before the first slot is created.
             self.world.sleep_ms(500, 20_000).await;
         }
         loop {
-            let life = self.begin_life();
-            *self.life.lock().unwrap() = Arc::clone(&life);
-            if self.world.strikes(Kind::CrashInRecovery, 0.5) {
-                life.die_at_output(self.world.chance(|chance| chance.skewed(1, 60)));
+            let node = self.start_node();
+            *self.node.lock().unwrap() = Arc::clone(&node);
+            if self.world.should_inject(FaultKind::CrashInRecovery, 0.5) {
+                node.die_after_io(self.world.with_rng(|rng| rng.skewed(1, 60)));
             }
             let log = SimLog {
                 world: self.world.clone(),
                 engine: self.log.clone(),
                 watch: Arc::clone(&self.watch),
-                life: Arc::clone(&life),
+                node: Arc::clone(&node),
                 delay_ms: self.plan.log_delay_ms,
             };
             let settings = Settings {
                 commit_order: self.plan.commit_order,
                 apply_window: self.plan.windows.apply,
-                transactions_held: self.plan.windows.transactions,
+                max_transactions: self.plan.windows.transactions,
                 ..Settings::default()
             };
-            let leadership = Leadership::Here { log: Box::new(log), settings };
+            let leadership = Leadership::Local { log: Box::new(log), settings };
             let pull = (self.plan.pullers > 0).then(Vec::new);
-            let components = self.components(&life, leadership, pull);
-            let named: BTreeSet<String> = components.sources.iter().map(|source| source.name().to_owned()).collect();
+            let components = self.components(&node, leadership, pull);
+            let configured: BTreeSet<String> = components.sources.iter().map(|source| source.name().to_owned()).collect();
             let started = tokio::select! {
                 biased;
-                () = life.died() => None,
+                () = node.died() => None,
                 started = Applier::start_on(self.host(), components) => Some(started),
             };
             match started {
                 Some(Ok(applier)) => {
                     let (world, inspector) = (self.world.clone(), applier.inspector());
                     tokio::spawn(async move {
-                        named::broken(inspector, named).await.into_iter().for_each(|broken| world.broken(broken));
+                        named::violation(inspector, configured).await.into_iter().for_each(|broken| world.report_violation(broken));
                     });
-                    self.lead_until_it_ends(applier, &life).await
+                    self.lead_until_exit(applier, &node).await
                 }
-                Some(Err(StartError::Configuration(why))) => {
-                    self.world.broken(format!("an applier does not start: {why}"))
+                Some(Err(StartError::Configuration(reason))) => {
+                    self.world.report_violation(format!("an applier does not start: {reason}"))
                 }
                 Some(Err(error)) => self.world.event((), || format!("an applier does not start: {error}")),
                 None => {}
@@ -430,14 +427,14 @@ impl Universe {
         }
     }
 
-    async fn lead_until_it_ends(self: &Arc<Self>, mut applier: Applier, life: &Arc<Life>) {
-        *self.current.lock().unwrap() = Some(leader::Served::new(applier.leader()));
+    async fn lead_until_exit(self: &Arc<Self>, mut applier: Applier, node: &Arc<Node>) {
+        *self.current.lock().unwrap() = Some(leader::LeaderServer::new(applier.leader()));
         if let Some(reader) = applier.reader() {
-            let (world, watch, mut shown) = (self.world.clone(), Arc::clone(&self.watch), reader.shown());
+            let (world, watch, mut read_state) = (self.world.clone(), Arc::clone(&self.watch), reader.read_state());
             tokio::spawn(async move {
-                while shown.changed().await.is_ok() {
-                    if let Some(broken) = shown::broken(&shown.borrow_and_update(), &watch.lock().unwrap()) {
-                        world.broken(broken);
+                while read_state.changed().await.is_ok() {
+                    if let Some(violation) = shown::violation(&read_state.borrow_and_update(), &watch.lock().unwrap()) {
+                        world.report_violation(violation);
                     }
                 }
             });
@@ -446,55 +443,55 @@ impl Universe {
             let old = readers.len().saturating_sub(3);
             readers.drain(..old);
         }
-        let ended = tokio::select! {
+        let exit_reason = tokio::select! {
             biased;
-            () = life.died() => return,
+            () = node.died() => return,
             ended = applier.wait() => ended,
-            () = self.drains.notified() => tokio::select! {
+            () = self.drain.notified() => tokio::select! {
                 biased;
-                () = life.died() => return,
+                () = node.died() => return,
                 ended = applier.drain() => ended,
             },
             () = self.take_over.notified() => {
-                // It lives on for a while, and does not know.
-                let (world, life) = (self.world.clone(), Arc::clone(life));
+                // The old leader keeps running for a while, unaware that it was replaced.
+                let (world, node) = (self.world.clone(), Arc::clone(node));
                 tokio::spawn(async move {
-                    life.freeze(true);
+                    node.freeze(true);
                     world.sleep_ms(1, 30_000).await;
-                    life.freeze(false);
-                    let lives = tokio::time::timeout(Duration::from_secs(120), async {
+                    node.freeze(false);
+                    let survives = tokio::time::timeout(Duration::from_secs(120), async {
                         tokio::select! {
                             biased;
-                            () = life.died() => {}
+                            () = node.died() => {}
                             _ = applier.wait() => world.reached("an old owner learns that it is fenced"),
                         }
                     });
-                    lives.await.ok();
+                    survives.await.ok();
                 });
                 return;
             }
         };
-        self.world.event((), || format!("node {} ends: {ended}", life.number()));
-        if matches!(&ended, ExitReason::Failed(why) if why.contains("a task failed")) {
-            self.world.broken(format!("an applier ended: {ended}"));
+        self.world.event((), || format!("node {} ends: {exit_reason}", node.number()));
+        if matches!(&exit_reason, ExitReason::Failed(reason) if reason.contains("a task failed")) {
+            self.world.report_violation(format!("an applier ended: {exit_reason}"));
         }
     }
 
     /// Keeps a puller running, for these streams.
     async fn pull(self: Arc<Self>, streams: Vec<String>, until: Option<Instant>) {
         while until.is_none_or(|until| until > Instant::now()) {
-            let life = self.begin_life();
-            if self.world.strikes(Kind::CrashLeader, 0.5) {
-                life.die_at_output(self.world.chance(|chance| chance.skewed(20, 2_000)));
+            let node = self.start_node();
+            if self.world.should_inject(FaultKind::CrashLeader, 0.5) {
+                node.die_after_io(self.world.with_rng(|rng| rng.skewed(20, 2_000)));
             }
             let leader = LeaderClient {
                 current: Arc::clone(&self.current),
                 network: self.network.clone(),
-                life: Arc::clone(&life),
+                node: Arc::clone(&node),
             };
-            let components = self.components(&life, Leadership::Elsewhere(Arc::new(leader)), Some(streams.clone()));
+            let components = self.components(&node, Leadership::Remote(Arc::new(leader)), Some(streams.clone()));
             if let Ok(mut applier) = Applier::start_on(self.host(), components).await {
-                let ends = async {
+                let deadline = async {
                     match until {
                         Some(until) => tokio::time::sleep_until(until).await,
                         None => std::future::pending().await,
@@ -502,65 +499,65 @@ impl Universe {
                 };
                 tokio::select! {
                     biased;
-                    () = life.died() => {}
+                    () = node.died() => {}
                     _ = applier.wait() => {}
-                    () = ends => return,
+                    () = deadline => return,
                 }
             }
             self.world.sleep_ms(10, 3_000).await;
         }
     }
 
-    /// The newest leader's reader and inspector, or now and then an older one's.
+    /// Returns the newest leader's reader and inspector, or occasionally its predecessor's, and whether they are the newest.
     fn reader(&self) -> Option<(Reader, Inspector, bool)> {
         let readers = self.readers.lock().unwrap();
         let newest = readers.len().checked_sub(1)?;
-        let old = newest > 0 && self.world.chance(|chance| chance.happens(0.1));
+        let old = newest > 0 && self.world.with_rng(|rng| rng.happens(0.1));
         let (reader, inspector) = readers[if old { newest - 1 } else { newest }].clone();
         Some((reader, inspector, !old))
     }
 
     async fn audit(self: Arc<Self>, auditor: Arc<tokio::sync::Mutex<Auditor>>) {
         loop {
-            // The first moments after the start are where a part may be seen too early.
+            // Right after the start is when a table part could become visible too early.
             let started = auditor.lock().await.reads > 0;
             let (first, last) = if started { (1_000, 20_000) } else { (20, 1_000) };
             tokio::select! {
                 biased;
-                () = self.world.has_switched() => self.world.sleep_ms(1, 200).await,
+                () = self.world.wait_for_visibility_change() => self.world.sleep_ms(1, 200).await,
                 () = self.world.sleep_ms(first, last) => {}
             }
             let Some((reader, inspector, newest)) = self.reader() else { continue };
             if newest {
-                // Between two inputs of the leader's.
-                let look = inspector.query(|machine, _| invariants::all_broken(machine));
-                let broken = tokio::time::timeout(Duration::from_secs(5), look).await;
-                broken.into_iter().flatten().flatten().for_each(|broken| self.world.broken(broken));
-                if let Ok(Some(broken)) =
-                    tokio::time::timeout(Duration::from_secs(5), refused::broken(&inspector)).await
+                // The query runs between two of the leader's inputs.
+                let query = inspector.query(|machine, _| invariants::all_broken(machine));
+                let violation = tokio::time::timeout(Duration::from_secs(5), query).await;
+                violation.into_iter().flatten().flatten().for_each(|broken| self.world.report_violation(broken));
+                if let Ok(Some(violation)) =
+                    tokio::time::timeout(Duration::from_secs(5), refused::violation(&inspector)).await
                 {
-                    self.world.broken(broken);
+                    self.world.report_violation(violation);
                 }
             }
             let mut auditor = auditor.lock().await;
             if newest {
-                auditor.rises(&reader);
+                auditor.check_monotonic(&reader);
                 let older: Vec<Reader> =
                     self.readers.lock().unwrap().iter().rev().skip(1).map(|r| r.0.clone()).collect();
-                older.iter().for_each(|older| auditor.covers(&reader, older));
+                older.iter().for_each(|older| auditor.check_successor(&reader, older));
             }
-            let kind = *self.world.chance(|chance| {
-                *chance.pick(&[
-                    &auditor::Kind::Safe,
-                    &auditor::Kind::Safe,
-                    &auditor::Kind::Latest,
-                    &auditor::Kind::Older,
+            let kind = *self.world.with_rng(|rng| {
+                *rng.pick(&[
+                    &auditor::ReadKind::Safe,
+                    &auditor::ReadKind::Safe,
+                    &auditor::ReadKind::Latest,
+                    &auditor::ReadKind::Older,
                 ])
             });
-            // Who leads no more may never answer.
+            // A former leader may never respond.
             tokio::time::timeout(Duration::from_secs(20), auditor.read(&reader, kind)).await.ok();
-            if let Some(broken) = bounded::broken(inspector.budget(), self.stream_names().len(), 64 << 10) {
-                self.world.broken(broken);
+            if let Some(violation) = bounded::violation(inspector.budget(), self.stream_names().len(), 64 << 10) {
+                self.world.report_violation(violation);
             }
         }
     }

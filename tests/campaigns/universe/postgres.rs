@@ -1,10 +1,10 @@
 //! The stream of a simulated PostgreSQL server: pgoutput's messages go through the product's own assembler.
 
-use super::faults::Kind;
+use super::faults::FaultKind;
 use super::history::{ENTRIES, RowKey, Value};
-use super::process::Life;
-use super::server::{Body, Change, Described, Item, Moment, Op, Part, Relations, Server, relations};
-use super::shapes::{self, SHAPES};
+use super::process::Node;
+use super::server::{Body, Change, TableDescription, WalRecord, ServerSnapshot, Op, Part, Relations, Server, relations};
+use super::shapes::{self, LAYOUTS};
 use super::stall::Stall;
 use super::world::World;
 use async_trait::async_trait;
@@ -13,81 +13,81 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use tokio::time::Instant;
-use untorn::coordinator::{PublishedTable, Scope, Spoken};
-use untorn::record::{Cell, HybridTime, Key, OpId, Row, Seen, SourceTransactionId, TableSchema};
+use untorn::coordinator::{PublishedTable, Scope, RelationInfo};
+use untorn::record::{Cell, HybridTime, Key, OpId, Row, XidSnapshot, SourceTransactionId, TableSchema};
 use untorn::source::postgres::GidPattern;
 use untorn::source::postgres::decoding::assemble::{Change as From, TransactionAssembler};
-use untorn::source::postgres::decoding::confirm::Confirmable;
-use untorn::source::postgres::decoding::tuple::{ReplicaIdentity, Shape};
+use untorn::source::postgres::decoding::confirm::ConfirmTracker;
+use untorn::source::postgres::decoding::tuple::{ReplicaIdentity, TableLayout};
 use untorn::source::{
-    Catalog, CopyReader, Keeper, NewSlot, Prepared, Probe, Resume, SnapshotTable, Source, SourceError, SourceSnapshot,
+    Catalog, CopyReader, ConnectionTask, NewSlot, Prepared, Probe, Resume, SnapshotTable, Source, SourceError, SourceSnapshot,
     Stream, StreamEvent,
 };
 
-/// Seconds from 1970 to PostgreSQL's epoch, in microseconds.
+/// The time from 1970 to PostgreSQL's epoch, in microseconds.
 const POSTGRES_EPOCH_MICROS: i64 = 946_684_800_000_000;
 
-/// A server as a process reaches it.
+/// A node's connection to a source server.
 pub struct SimPostgres {
-    /// The world.
+    /// The shared simulation state.
     pub world: World,
-    /// The server.
+    /// The source server.
     pub server: Arc<Server>,
-    /// The process.
-    pub life: Arc<Life>,
+    /// The calling node.
+    pub node: Arc<Node>,
 }
 
-fn shape(table: u32, schema: TableSchema) -> Shape {
-    Shape {
+fn shape(table: u32, schema: TableSchema) -> TableLayout {
+    TableLayout {
         schema,
         identity: if table as usize == ENTRIES { ReplicaIdentity::Full } else { ReplicaIdentity::Key },
         unreadable: None,
     }
 }
 
-/// What a gid is, beside the transaction's name: the branch's server.
-pub fn gids() -> GidPattern {
+/// Returns the pattern of gids: the transaction's name, `@`, and the branch's server.
+pub fn gid_pattern() -> GidPattern {
     static PATTERN: LazyLock<GidPattern> = LazyLock::new(|| GidPattern::parse("^(?<txn>.+)@.*$").unwrap());
     PATTERN.clone()
 }
 
-fn published(server: &Server) -> Vec<PublishedTable> {
-    let described = server.state().relations;
-    let table = |((_, name), Described { relation, shape, switches }): ((u32, &str), Described)| {
+fn published_tables(server: &Server) -> Vec<PublishedTable> {
+    let descriptions = server.state().relations;
+    let table = |((_, name), TableDescription { relation, layout, switches }): ((u32, &str), TableDescription)| {
         let since = switches.to_string();
         let scope = Scope { publication: "1", since: &since, columns: "", types: "", file: "", sent: "" }.to_string();
-        PublishedTable { name: name.to_owned(), relation, columns: shapes::published(shape), scope }
+        PublishedTable { name: name.to_owned(), relation, columns: shapes::published(layout), scope }
     };
-    relations().zip(described).filter(|(_, described)| described.is_published()).map(table).collect()
+    relations().zip(descriptions).filter(|(_, described)| described.is_published()).map(table).collect()
 }
 
-/// What a server held when a slot was made there.
-struct Held {
+/// A snapshot of a server, taken for a copy.
+struct SimSnapshot {
     world: World,
     server: String,
     position: u64,
-    seen: Seen,
+    seen: XidSnapshot,
     rows: BTreeMap<RowKey, Value>,
-    described: Relations,
+    descriptions: Relations,
     tables: Vec<SnapshotTable>,
 }
 
-impl Held {
-    fn of(world: &World, server: &Server, (position, rows, seen): Moment) -> Box<dyn SourceSnapshot> {
+impl SimSnapshot {
+    fn capture(world: &World, server: &Server, (position, rows, seen): ServerSnapshot) -> Box<dyn SourceSnapshot> {
         let table = |published: PublishedTable| SnapshotTable { published, estimate: None };
-        let tables = published(server).into_iter().map(table).collect();
-        let described = server.state().relations;
-        Box::new(Self { world: world.clone(), server: server.name.clone(), position, seen, rows, described, tables })
+        let tables = published_tables(server).into_iter().map(table).collect();
+        let descriptions = server.state().relations;
+        Box::new(Self { world: world.clone(), server: server.name.clone(), position, seen, rows, descriptions, tables })
     }
 }
 
 #[async_trait]
-impl SourceSnapshot for Held {
+impl SourceSnapshot for SimSnapshot {
     fn position(&self) -> OpId {
         OpId::end_of_term(self.position)
     }
 
-    fn seen(&self) -> &Seen {
+    fn visible_xids(&self) -> &XidSnapshot {
         &self.seen
     }
 
@@ -98,11 +98,11 @@ impl SourceSnapshot for Held {
     async fn read(&self, table: &str, catalog: Arc<dyn Catalog>) -> Result<Box<dyn CopyReader>, SourceError> {
         self.world.sleep_ms(1, 50).await;
         let number = relations().find(|(_, name)| *name == table).map(|(number, _)| number).unwrap();
-        let columns = shapes::columns(number, self.described[number as usize].shape);
+        let columns = shapes::columns(number, self.descriptions[number as usize].layout);
         let schema = catalog.table(table, columns, None).await?;
         let shape = shape(number, schema.clone());
         let (none, keyless) = (Value::default(), number as usize == ENTRIES);
-        let of_table = self.rows.iter().filter(|((of, _), _)| *of == number as usize);
+        let of_table = self.rows.iter().filter(|((table_index, _), _)| *table_index == number as usize);
         let lines = of_table.flat_map(|((_, id), value)| {
             let (value, times) = if keyless { (&none, value[0].parse().unwrap()) } else { (value, 1) };
             std::iter::repeat_n((id, value), times)
@@ -110,22 +110,22 @@ impl SourceSnapshot for Held {
         let rows = (1..).zip(lines).map(|(line, (id, value))| {
             let columns = shape.schema.columns.iter().map(|column| shapes::cell(&column.name, id, value));
             let cells = columns.map(|cell| cell.map_or(Cell::Null, |text| Cell::Text(text.to_owned().into())));
-            shape.copied(cells.collect(), &self.server, line).unwrap()
+            shape.copied_row(cells.collect(), &self.server, line).unwrap()
         });
         let rows: Vec<_> = rows.collect();
         let pages: Vec<_> = rows.chunks(50).map(<[_]>::to_vec).collect();
-        Ok(Box::new(Copy { schema, pages: pages.into_iter(), world: self.world.clone() }))
+        Ok(Box::new(SimCopyReader { schema, pages: pages.into_iter(), world: self.world.clone() }))
     }
 }
 
-struct Copy {
+struct SimCopyReader {
     schema: TableSchema,
     pages: std::vec::IntoIter<Vec<(Key, Row)>>,
     world: World,
 }
 
 #[async_trait]
-impl CopyReader for Copy {
+impl CopyReader for SimCopyReader {
     fn schema(&self) -> &TableSchema {
         &self.schema
     }
@@ -135,8 +135,8 @@ impl CopyReader for Copy {
     }
 
     async fn next(&mut self) -> Result<Option<(Vec<(Key, Row)>, usize)>, SourceError> {
-        self.world.sleep_ms(1, if self.world.is_active(Kind::LateBranch) { 3_000 } else { 50 }).await;
-        if self.world.strikes(Kind::ConnectionLost, 0.1) {
+        self.world.sleep_ms(1, if self.world.is_active(FaultKind::LateBranch) { 3_000 } else { 50 }).await;
+        if self.world.should_inject(FaultKind::ConnectionLost, 0.1) {
             return Err(SourceError::Retry("the connection of the copy was lost".into()));
         }
         Ok(self.pages.next().map(|page| (page, 4096)))
@@ -149,47 +149,47 @@ impl Source for SimPostgres {
         &self.server.name
     }
 
-    async fn found_slot(&self) -> Result<Option<String>, SourceError> {
-        self.life.output().await;
-        let answers = tokio::time::timeout(Duration::from_secs(10), self.server.answers());
-        answers.await.map_err(|_| SourceError::Retry("the server does not answer".into()))?;
+    async fn describe_slot(&self) -> Result<Option<String>, SourceError> {
+        self.node.io_point().await;
+        let responsive = tokio::time::timeout(Duration::from_secs(10), self.server.wait_responsive());
+        responsive.await.map_err(|_| SourceError::Retry("the server does not answer".into()))?;
         Ok(self.server.state().slot.then(|| "the slot".to_owned()))
     }
 
     async fn create_slot(&self) -> Result<NewSlot, SourceError> {
-        self.server.answers().await;
-        let Some((held, making)) = Arc::clone(&self.server).create_slot().await else {
+        self.server.wait_responsive().await;
+        let Some((state, making)) = Arc::clone(&self.server).create_slot().await else {
             return Err(SourceError::Retry("another process is making the slot, or reads it".into()));
         };
-        let (start, identity) = (OpId::end_of_term(held.0), self.server.name.clone());
-        let snapshot = Some(Held::of(&self.world, &self.server, held));
-        Ok(NewSlot { start, identity, snapshot, making: Some(Box::new(making)) })
+        let (start, identity) = (OpId::end_of_term(state.0), self.server.name.clone());
+        let snapshot = Some(SimSnapshot::capture(&self.world, &self.server, state));
+        Ok(NewSlot { start, identity, snapshot, creation_guard: Some(Box::new(making)) })
     }
 
     async fn snapshot(&self) -> Result<Box<dyn SourceSnapshot>, SourceError> {
-        self.life.output().await;
-        self.server.answers().await;
-        Ok(Held::of(&self.world, &self.server, self.server.snapshot().await))
+        self.node.io_point().await;
+        self.server.wait_responsive().await;
+        Ok(SimSnapshot::capture(&self.world, &self.server, self.server.snapshot().await))
     }
 
     async fn publication(&self) -> Result<Option<(Vec<PublishedTable>, OpId)>, SourceError> {
-        let tables = published(&self.server);
+        let tables = published_tables(&self.server);
         Ok(self.flushed().await?.map(|flushed| (tables, flushed)))
     }
 
-    async fn open(&self, resume: Resume, catalog: Arc<dyn Catalog>) -> Result<(Box<dyn Stream>, Keeper), SourceError> {
-        self.server.answers().await;
+    async fn open(&self, resume: Resume, catalog: Arc<dyn Catalog>) -> Result<(Box<dyn Stream>, ConnectionTask), SourceError> {
+        self.server.wait_responsive().await;
         self.world.sleep_ms(1, 100).await;
         let after = if resume.after.index == u64::MAX { resume.after.term } else { 0 };
-        let connection = self.world.chance(|chance| chance.between(1, u64::MAX));
+        let connection = self.world.with_rng(|rng| rng.between(1, u64::MAX));
         let cursor = {
             let mut state = self.server.state();
-            if state.collected || resume.after.term < state.forgotten {
-                // A puller that was replaced while it opened the stream may ask for what is gone.
-                if !state.collected && !self.life.holds(&self.server.name, OpId::new(state.forgotten, 0)) {
-                    let forgotten = state.forgotten;
-                    self.world.broken(format!(
-                        "{} forgot what lies below {forgotten}, and is asked to go on after {}",
+            if state.wal_lost || resume.after.term < state.trimmed {
+                // A puller that was replaced while it opened the stream may request WAL that was discarded.
+                if !state.wal_lost && !self.node.is_checkpointed(&self.server.name, OpId::new(state.trimmed, 0)) {
+                    let trimmed = state.trimmed;
+                    self.world.report_violation(format!(
+                        "{} forgot what lies below {trimmed}, and is asked to go on after {}",
                         self.server.name, resume.after
                     ));
                 }
@@ -208,18 +208,18 @@ impl Source for SimPostgres {
         let stream = SimStream {
             world: self.world.clone(),
             server: Arc::clone(&self.server),
-            life: Arc::clone(&self.life),
+            node: Arc::clone(&self.node),
             catalog,
-            assembler: TransactionAssembler::new(&self.server.name, gids(), connection, &resume),
+            assembler: TransactionAssembler::new(&self.server.name, gid_pattern(), connection, &resume),
             connection,
             cursor,
-            begun: 0,
-            shapes: BTreeMap::new(),
-            confirmable: Confirmable::default(),
-            told: 0,
+            streamed_end: 0,
+            schemas: BTreeMap::new(),
+            confirmable: ConfirmTracker::default(),
+            confirmed: 0,
             stall: Stall::default(),
             fed: 0,
-            burst: self.world.chance(|chance| chance.skewed(1, 40)),
+            burst: self.world.with_rng(|rng| rng.skewed(1, 40)),
             keepalive_at: Instant::now(),
         };
         Ok((Box::new(stream), Box::pin(async {})))
@@ -229,16 +229,16 @@ impl Source for SimPostgres {
 #[async_trait]
 impl Probe for SimPostgres {
     async fn flushed(&self) -> Result<Option<OpId>, SourceError> {
-        self.life.output().await;
-        self.server.answers().await;
+        self.node.io_point().await;
+        self.server.wait_responsive().await;
         self.world.sleep_ms(1, 20).await;
-        if self.world.strikes(Kind::Delay, 0.1) {
-            // So the servers' positions of one round are of different moments.
+        if self.world.should_inject(FaultKind::Delay, 0.1) {
+            // As a result, the servers' positions in one round are read at different times.
             self.world.sleep_ms(50, 3_000).await;
         }
         let flushed = {
             let mut state = self.server.state();
-            state.wanted = state.wanted.max(state.lsn);
+            state.requested = state.requested.max(state.lsn);
             state.lsn
         };
         self.server.changed.notify_one();
@@ -247,9 +247,9 @@ impl Probe for SimPostgres {
     }
 
     async fn prepared(&self) -> Result<Vec<Prepared>, SourceError> {
-        self.server.answers().await;
+        self.server.wait_responsive().await;
         self.world.sleep_ms(1, 20).await;
-        let pattern = gids();
+        let pattern = gid_pattern();
         let state = self.server.state();
         let prepared = state.prepared.iter().map(|(gid, prepared)| Prepared {
             gid: gid.clone(),
@@ -267,10 +267,10 @@ impl Probe for SimPostgres {
     }
 
     async fn nudge(&self) -> Result<(), SourceError> {
-        self.server.answers().await;
+        self.server.wait_responsive().await;
         let state = &mut *self.server.state();
         state.lsn += 16;
-        state.short = false;
+        state.short_flush = false;
         self.server.changed.notify_one();
         Ok(())
     }
@@ -279,17 +279,17 @@ impl Probe for SimPostgres {
 struct SimStream {
     world: World,
     server: Arc<Server>,
-    life: Arc<Life>,
+    node: Arc<Node>,
     catalog: Arc<dyn Catalog>,
     assembler: TransactionAssembler,
     connection: u64,
     cursor: u64,
-    /// The end of a transaction whose blocks were sent already.
-    begun: u64,
-    /// What the leader was told of each table last, by number, and how the server described it.
-    shapes: BTreeMap<u32, (Described, TableSchema)>,
-    confirmable: Confirmable,
-    told: u64,
+    /// The end position of the transaction whose blocks were already sent.
+    streamed_end: u64,
+    /// For each table index, the server's description and the schema that were last registered with the leader.
+    schemas: BTreeMap<u32, (TableDescription, TableSchema)>,
+    confirmable: ConfirmTracker,
+    confirmed: u64,
     stall: Stall,
     fed: u64,
     burst: u64,
@@ -297,41 +297,41 @@ struct SimStream {
 }
 
 impl SimStream {
-    /// Says of every table which one it is for what is sent next, one by one; goes on where it was when it is called again.
-    async fn learn(&mut self) -> Result<(), SourceError> {
-        for ((number, table), described) in relations().zip(self.next_relations()) {
-            if described.is_published() && self.shapes.get(&number).is_none_or(|(known, _)| *known != described) {
-                let Described { relation, shape: now, .. } = described;
+    /// Registers each table's definition for the next record with the leader, one at a time. If canceled, the next call resumes where it stopped.
+    async fn register_relations(&mut self) -> Result<(), SourceError> {
+        for ((number, table), description) in relations().zip(self.next_relations()) {
+            if description.is_published() && self.schemas.get(&number).is_none_or(|(known, _)| *known != description) {
+                let TableDescription { relation, layout: now, .. } = description;
                 let content = if number as usize == ENTRIES { shapes::published(now) } else { Vec::new() };
-                let spoken = Some(Spoken { relation, content });
-                let schema = self.catalog.table(table, shapes::columns(number, now), spoken).await?;
-                self.shapes.insert(number, (described, schema.clone()));
+                let info = Some(RelationInfo { relation, content });
+                let schema = self.catalog.table(table, shapes::columns(number, now), info).await?;
+                self.schemas.insert(number, (description, schema.clone()));
                 self.assembler.relation(number, Arc::new(shape(number, schema)));
             }
         }
         Ok(())
     }
 
-    /// How the tables are described for what is sent next.
+    /// Returns the table descriptions that apply to the next record.
     fn next_relations(&self) -> Relations {
         self.server.item_after(self.cursor).map_or_else(|| self.server.state().relations, |item| item.relations)
     }
 
-    fn has_said(&self, relations: &Relations) -> bool {
-        let is_known = |(number, described): (u32, &Described)| {
-            !described.is_published() || self.shapes.get(&number).is_some_and(|(known, _)| known == described)
+    fn is_registered(&self, relations: &Relations) -> bool {
+        let is_known = |(number, description): (u32, &TableDescription)| {
+            !description.is_published() || self.schemas.get(&number).is_some_and(|(known, _)| known == description)
         };
         (0..).zip(relations).all(is_known)
     }
 
-    fn say(&mut self, from: From, at: HybridTime, message: Message) -> Result<(), SourceError> {
+    fn send(&mut self, from: From, at: HybridTime, message: Message) -> Result<(), SourceError> {
         self.assembler.message(from, at, message).map_err(|cause| SourceError::Stop(cause.into()))
     }
 
-    fn changes(&mut self, at: HybridTime, changes: &[Change], sub_xid: u32, wal_at: u64) -> Result<(), SourceError> {
+    fn send_changes(&mut self, at: HybridTime, changes: &[Change], sub_xid: u32, wal_at: u64) -> Result<(), SourceError> {
         for (wal_at, Change { key: (table, id), op }) in (wal_at..).zip(changes) {
             let relation_id = *table as u32;
-            let columns = SHAPES[self.shapes[&relation_id].0.shape];
+            let columns = LAYOUTS[self.schemas[&relation_id].0.layout];
             let (tuple, key_tuple) = (
                 |id: &str, value: &Value, unchanged| tuple(columns, id, value, unchanged),
                 |id: &str| key_tuple(columns, id),
@@ -362,29 +362,29 @@ impl SimStream {
                 },
                 Op::Truncate => Message::Truncate { relation_ids: vec![relation_id], flags: 0 },
             };
-            self.say(From { wal_at, sub_xid }, at, message)?;
+            self.send(From { wal_at, sub_xid }, at, message)?;
         }
         Ok(())
     }
 
-    /// Sends a transaction's blocks: half of it, something that is rolled back again, and the rest.
-    fn blocks(&mut self, at: HybridTime, part: &Part, end: u64) -> Result<(), SourceError> {
+    /// Streams a transaction in blocks: the first half, a subtransaction that is rolled back, and the rest.
+    fn send_blocks(&mut self, at: HybridTime, part: &Part, end: u64) -> Result<(), SourceError> {
         let xid = part.xid;
         let (first, rest) = part.changes.split_at(part.changes.len() / 2);
-        let wal_at = places(end);
+        let wal_at = first_change_position(end);
         let from = From::default();
-        self.say(from, at, Message::StreamStart { xid, first_segment: true })?;
-        self.changes(at, first, xid, wal_at)?;
+        self.send(from, at, Message::StreamStart { xid, first_segment: true })?;
+        self.send_changes(at, first, xid, wal_at)?;
         let sub = xid + 1_000_000;
         let undone =
             Change { key: (super::history::MARKERS, format!("undone.{xid}")), op: Op::Insert(Value::default()) };
-        self.changes(at, &[undone], sub, wal_at + first.len() as u64)?;
-        self.say(from, at, Message::StreamStop)?;
+        self.send_changes(at, &[undone], sub, wal_at + first.len() as u64)?;
+        self.send(from, at, Message::StreamStop)?;
         let aborted = Message::StreamAbort { xid, subtransaction_xid: sub, abort_lsn: None, abort_timestamp: None };
-        self.say(from, at, aborted)?;
-        self.say(from, at, Message::StreamStart { xid, first_segment: false })?;
-        self.changes(at, rest, xid, wal_at + part.changes.len() as u64)?;
-        self.say(from, at, Message::StreamStop)?;
+        self.send(from, at, aborted)?;
+        self.send(from, at, Message::StreamStart { xid, first_segment: false })?;
+        self.send_changes(at, rest, xid, wal_at + part.changes.len() as u64)?;
+        self.send(from, at, Message::StreamStop)?;
         self.world.reached("a transaction sent before its end");
         Ok(())
     }
@@ -393,32 +393,32 @@ impl SimStream {
         let (at, timestamp, gid) = (time, postgres_time(time), gid.to_owned());
         let (prepare_lsn, end_lsn, xid, flags) = (end - 4, end, part.xid, 0);
         if part.streamed {
-            if self.begun != end {
-                // A branch that comes late comes whole.
-                self.blocks(at, part, end)?;
+            if self.streamed_end != end {
+                // A late branch is sent all at once.
+                self.send_blocks(at, part, end)?;
             }
             let message = Message::StreamPrepare { flags, prepare_lsn, end_lsn, timestamp, xid, gid };
-            return self.say(From::default(), at, message);
+            return self.send(From::default(), at, message);
         }
         let begin = Message::BeginPrepare { prepare_lsn, end_lsn, timestamp, xid, gid: gid.clone() };
-        self.say(From::default(), at, begin)?;
-        self.changes(at, &part.changes, 0, places(end))?;
+        self.send(From::default(), at, begin)?;
+        self.send_changes(at, &part.changes, 0, first_change_position(end))?;
         let message = Message::Prepare { flags, prepare_lsn, end_lsn, timestamp, xid, gid };
-        self.say(From::default(), at, message)
+        self.send(From::default(), at, message)
     }
 
-    fn feed(&mut self, item: &Item) -> Result<(), SourceError> {
+    fn feed(&mut self, item: &WalRecord) -> Result<(), SourceError> {
         let (at, end, timestamp) = (item.time, item.end, postgres_time(item.time));
         let (from, flags) = (From::default(), 0);
         match &item.body {
             Body::Commit(part) if part.streamed => {
                 let (xid, commit_lsn) = (part.xid, end - 4);
-                self.say(from, at, Message::StreamCommit { xid, flags, commit_lsn, end_lsn: end, timestamp })
+                self.send(from, at, Message::StreamCommit { xid, flags, commit_lsn, end_lsn: end, timestamp })
             }
             Body::Commit(part) => {
-                self.say(from, at, Message::Begin { final_lsn: end - 4, timestamp, xid: part.xid })?;
-                self.changes(at, &part.changes, 0, places(end))?;
-                self.say(from, at, Message::Commit { flags, commit_lsn: end - 4, end_lsn: end, timestamp })
+                self.send(from, at, Message::Begin { final_lsn: end - 4, timestamp, xid: part.xid })?;
+                self.send_changes(at, &part.changes, 0, first_change_position(end))?;
+                self.send(from, at, Message::Commit { flags, commit_lsn: end - 4, end_lsn: end, timestamp })
             }
             Body::Prepare(gid, part) => self.prepare(gid, part, end, at),
             Body::CommitPrepared(gid, late) => {
@@ -426,7 +426,7 @@ impl SimStream {
                     self.prepare(gid, &late.sent, late.end, late.time)?;
                 }
                 let (gid, xid) = (gid.clone(), 0);
-                self.say(
+                self.send(
                     from,
                     at,
                     Message::CommitPrepared { flags, commit_lsn: end - 4, end_lsn: end, timestamp, xid, gid },
@@ -442,20 +442,20 @@ impl SimStream {
                     xid: 0,
                     gid: gid.clone(),
                 };
-                self.say(from, at, message)
+                self.send(from, at, message)
             }
         }
     }
 
-    /// Tells the server what it may forget.
-    fn tell(&mut self) {
-        if let Some(upto) = self.confirmable.confirm().filter(|upto| *upto > self.told)
-            && !self.world.strikes(Kind::LateAcknowledgement, 0.8)
+    /// Confirms to the server the position up to which it may discard WAL.
+    fn confirm(&mut self) {
+        if let Some(upto) = self.confirmable.confirmable().filter(|upto| *upto > self.confirmed)
+            && !self.world.should_inject(FaultKind::LateAcknowledgement, 0.8)
         {
-            self.told = upto;
+            self.confirmed = upto;
             self.world
                 .event(("confirmed", self.server.number, upto), || format!("{} may forget {upto}", self.server.name));
-            self.life.acknowledged(&self.world, &self.server, upto);
+            self.node.check_ack(&self.world, &self.server, upto);
             self.server.confirm(upto);
         }
     }
@@ -463,14 +463,14 @@ impl SimStream {
     fn hand_over(&mut self, event: StreamEvent) -> StreamEvent {
         self.fed = 0;
         if let StreamEvent::Batch(batch) = &event {
-            self.confirmable.handed_over(batch);
-            self.tell();
+            self.confirmable.on_delivered(batch);
+            self.confirm();
         }
         event
     }
 }
 
-/// The server sees that the connection is gone.
+/// The server notices that the connection is closed.
 impl Drop for SimStream {
     fn drop(&mut self) {
         let mut state = self.server.state();
@@ -487,25 +487,25 @@ impl Stream for SimStream {
             if let Some(event) = self.assembler.poll(self.fed >= self.burst) {
                 return Ok(self.hand_over(event));
             }
-            self.server.answers().await;
+            self.server.wait_responsive().await;
             if self.server.state().connection != self.connection {
                 return Err(SourceError::Retry("another connection has the slot".into()));
             }
-            self.stall.pass(&self.world).await?;
-            self.learn().await?;
-            if !self.has_said(&self.next_relations()) {
-                // One was added or replaced meanwhile, and the next record may speak of it.
+            self.stall.inject(&self.world).await?;
+            self.register_relations().await?;
+            if !self.is_registered(&self.next_relations()) {
+                // A table was added or replaced in the meantime, and the next record may refer to it.
                 continue;
             }
             let item = self.server.item_after(self.cursor);
             if let Some(item) = item {
                 if let Body::Commit(part) | Body::Prepare(_, part) = &item.body
                     && part.streamed
-                    && self.begun != item.end
+                    && self.streamed_end != item.end
                 {
-                    // Its end comes when the pulling side asks again: much may happen to its blocks until then.
-                    self.blocks(item.time, part, item.end)?;
-                    self.begun = item.end;
+                    // The end is sent when the puller polls again. Much can happen to the blocks until then.
+                    self.send_blocks(item.time, part, item.end)?;
+                    self.streamed_end = item.end;
                     continue;
                 }
                 self.feed(&item)?;
@@ -517,25 +517,25 @@ impl Stream for SimStream {
                 return Ok(self.hand_over(event));
             }
             let now = Instant::now();
-            let (sent, wanted) = {
+            let (sent, requested) = {
                 let state = self.server.state();
-                (if state.short { state.lsn - 24 } else { state.lsn }, state.wanted)
+                (if state.short_flush { state.lsn - 24 } else { state.lsn }, state.requested)
             };
-            if now >= self.keepalive_at || (wanted > self.cursor && sent > self.cursor) {
-                let seconds = self.world.chance(|chance| chance.between(1, 15));
+            if now >= self.keepalive_at || (requested > self.cursor && sent > self.cursor) {
+                let seconds = self.world.with_rng(|rng| rng.between(1, 15));
                 self.keepalive_at = now + Duration::from_secs(seconds);
-                // Everything up to here was sent; a header may carry an older position, or none.
-                let odd = self.world.chance(|chance| chance.between(0, 9));
-                let said = if odd == 0 {
+                // Everything up to here was sent, but a header may carry an older position, or none.
+                let odd = self.world.with_rng(|rng| rng.between(0, 9));
+                let reported = if odd == 0 {
                     0
                 } else if odd == 1 {
                     sent / 2
                 } else {
                     sent
                 };
-                self.cursor = self.cursor.max(said);
-                self.assembler.keepalive(said, self.server.now());
-                self.tell();
+                self.cursor = self.cursor.max(reported);
+                self.assembler.keepalive(reported, self.server.now());
+                self.confirm();
                 continue;
             }
             tokio::select! {
@@ -548,16 +548,16 @@ impl Stream for SimStream {
 
     fn acknowledge(&mut self, upto: OpId) {
         self.confirmable.acknowledge(upto);
-        self.tell();
+        self.confirm();
     }
 
     fn acknowledged(&self) -> OpId {
-        OpId::end_of_term(self.told).min(self.confirmable.acknowledged())
+        OpId::end_of_term(self.confirmed).min(self.confirmable.acknowledged())
     }
 }
 
-/// Where the changes of a transaction that ends here stand, one after another: nobody else's stand there.
-fn places(end: u64) -> u64 {
+/// Returns the WAL position of the first change of the transaction that ends at `end`. Its range overlaps no other transaction's.
+fn first_change_position(end: u64) -> u64 {
     end << 16
 }
 

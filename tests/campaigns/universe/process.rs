@@ -1,7 +1,7 @@
-//! Processes with an applier: how they die, freeze, and are fenced.
+//! Simulated applier processes, which crash, freeze and are fenced.
 
-use super::faults::Kind;
-use super::network::Place;
+use super::faults::FaultKind;
+use super::network::Endpoint;
 use super::properties::acknowledged;
 use super::properties::monotone::LogWatch;
 use super::server::Server;
@@ -10,43 +10,43 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::watch;
 use untorn::record::OpId;
 
-/// One life of a process: from its start until it dies.
-pub struct Life {
+/// One incarnation of an applier process, from its start until it dies.
+pub struct Node {
     number: u32,
     world: World,
     watch: Arc<Mutex<LogWatch>>,
-    /// Outputs until it dies.
-    left: Mutex<Option<u64>>,
+    /// The number of I/O points until the node dies.
+    dies_after: Mutex<Option<u64>>,
     dead: watch::Sender<bool>,
     frozen: watch::Sender<bool>,
 }
 
-impl Life {
-    /// A process begins.
+impl Node {
+    /// Starts a node.
     pub fn new(world: &World, number: u32, watch: &Arc<Mutex<LogWatch>>) -> Arc<Self> {
         Arc::new(Self {
             number,
             world: world.clone(),
             watch: Arc::clone(watch),
-            left: Mutex::default(),
+            dies_after: Mutex::default(),
             dead: watch::Sender::new(false),
             frozen: watch::Sender::new(false),
         })
     }
 
-    /// Where it is in the network.
-    pub fn place(&self) -> Place {
-        Place::Node(self.number)
+    /// The node's network address.
+    pub fn endpoint(&self) -> Endpoint {
+        Endpoint::Node(self.number)
     }
 
-    /// Its number.
+    /// The node's number.
     pub fn number(&self) -> u32 {
         self.number
     }
 
-    /// It will die at the so-manyth of its outputs from now.
-    pub fn die_at_output(&self, outputs: u64) {
-        *self.left.lock().unwrap() = Some(outputs);
+    /// Schedules a crash at the `count`th I/O point from now.
+    pub fn die_after_io(&self, count: u64) {
+        *self.dies_after.lock().unwrap() = Some(count);
     }
 
     /// Dies now.
@@ -54,25 +54,25 @@ impl Life {
         self.dead.send_replace(true);
     }
 
-    /// Freezes, or goes on: while it is frozen nothing leaves it.
+    /// Freezes or resumes the node. A frozen node blocks at its next I/O point.
     pub fn freeze(&self, frozen: bool) {
         self.frozen.send_replace(frozen);
     }
 
-    /// Waits for its death.
+    /// Waits until the node dies.
     pub async fn died(&self) {
         self.dead.subscribe().wait_for(|dead| *dead).await.ok();
     }
 
-    /// Something leaves it, or has just come back: the places at which it may die.
-    pub async fn output(&self) {
+    /// Marks an I/O point: a request is about to leave, or a response has just arrived. The node may die or freeze here.
+    pub async fn io_point(&self) {
         let last = {
-            let mut left = self.left.lock().unwrap();
-            *left = left.map(|left| left.saturating_sub(1));
-            *left == Some(0)
+            let mut remaining = self.dies_after.lock().unwrap();
+            *remaining = remaining.map(|left| left.saturating_sub(1));
+            *remaining == Some(0)
         };
         if last && !*self.dead.borrow() {
-            self.world.struck(Kind::CrashLeader);
+            self.world.count_fault(FaultKind::CrashLeader);
             self.world.event(("dies", self.number), || format!("node {} dies at an output", self.number));
             self.die();
         }
@@ -82,24 +82,24 @@ impl Life {
         self.frozen.subscribe().wait_for(|frozen| !frozen).await.ok();
     }
 
-    /// Whether the log holds a stream up to here, and so whoever owns it never asks for what lies below.
-    pub fn holds(&self, stream: &str, upto: OpId) -> bool {
+    /// Whether the log has checkpointed a stream up to `upto`, so that its owner never requests anything earlier.
+    pub fn is_checkpointed(&self, stream: &str, upto: OpId) -> bool {
         self.watch.lock().unwrap().checkpoint(stream) >= upto
     }
 
-    /// A server is told that it may forget.
-    pub fn acknowledged(&self, world: &World, server: &Server, upto: u64) {
-        let held = self.watch.lock().unwrap().checkpoint(&server.name);
-        if let Some(broken) = acknowledged::broken(server, held, upto) {
-            world.broken(broken);
+    /// Checks that an acknowledgement to a server covers only what is durable.
+    pub fn check_ack(&self, world: &World, server: &Server, upto: u64) {
+        let checkpoint = self.watch.lock().unwrap().checkpoint(&server.name);
+        if let Some(violation) = acknowledged::violation(server, checkpoint, upto) {
+            world.report_violation(violation);
         }
     }
 
-    /// As [`Life::acknowledged`], for a source with a common clock.
-    pub fn acknowledged_cdc(&self, world: &World, tablet: &str, upto: OpId) {
-        let held = self.watch.lock().unwrap().checkpoint(tablet);
-        if upto > held {
-            world.broken(format!("{tablet} may forget {upto}, and only {held} is durable in the log"));
+    /// Like [`Node::check_ack`], for a source with a common clock.
+    pub fn check_ack_cdc(&self, world: &World, tablet: &str, upto: OpId) {
+        let checkpoint = self.watch.lock().unwrap().checkpoint(tablet);
+        if upto > checkpoint {
+            world.report_violation(format!("{tablet} may forget {upto}, and only {checkpoint} is durable in the log"));
         }
     }
 }

@@ -1,116 +1,116 @@
-//! A PostgreSQL server, as far as its replication stream shows it: two-phase commits, a slot, positions.
+//! A simulated PostgreSQL server, as seen through its replication stream: two-phase commits, a slot, and WAL positions.
 
 use super::LATER_TABLES;
-use super::faults::Kind;
-use super::history::{RowKey, TABLES, Value, counted};
-use super::shapes::{SHAPES, SHAPES_STAY};
+use super::faults::FaultKind;
+use super::history::{RowKey, TABLES, Value, add_count};
+use super::shapes::{LAYOUTS, DEFAULT_LAYOUT};
 use super::stall::Silence;
 use super::world::World;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::Notify;
-use untorn::record::{HybridTime, Seen};
+use untorn::record::{HybridTime, XidSnapshot};
 
 /// What a statement did to a row.
 #[derive(Clone, Debug)]
 pub enum Op {
     /// A new row.
     Insert(Value),
-    /// A row that was there: the second column may be left out of the stream.
+    /// An update of an existing row. The second column may be omitted from the stream.
     Update {
-        /// What it holds now.
+        /// The new value.
         value: Value,
         /// Whether the large value is marked as unchanged.
         unchanged: bool,
     },
-    /// The row had another key before. The large value did not change, and is left out of the stream.
+    /// An update of the row's key. The large value is unchanged, and is omitted from the stream.
     Rekey {
-        /// That key.
+        /// The old key.
         from: String,
-        /// What it holds now.
+        /// The new value.
         value: Value,
     },
-    /// The row is gone.
+    /// The row is deleted.
     Delete,
-    /// All of this server's rows of the table are.
+    /// All of the table's rows on this server are deleted.
     Truncate,
-    /// One more row of this content, in a table without a key.
+    /// Adds a row with this content to the keyless table.
     Add,
-    /// One less.
+    /// Removes one such row.
     Remove,
-    /// A row of that content has this one now.
+    /// Updates a keyless row from the given content to this one.
     Become(String),
 }
 
 /// One statement's effect.
 #[derive(Clone, Debug)]
 pub struct Change {
-    /// Whose.
+    /// The affected row.
     pub key: RowKey,
-    /// What.
+    /// The operation.
     pub op: Op,
 }
 
 /// A transaction's part on one server.
 #[derive(Clone, Debug, Default)]
 pub struct Part {
-    /// The server's number for it.
+    /// The server's transaction ID.
     pub xid: u32,
     /// Its statements in order.
     pub changes: Vec<Change>,
-    /// Whether the server sends it before its end, in blocks.
+    /// Whether the server streams it in blocks before it ends.
     pub streamed: bool,
 }
 
-/// How a server describes a table.
+/// A server's description of a table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Described {
-    /// What tells it from others of its name, earlier or later.
+pub struct TableDescription {
+    /// The table's OID, which distinguishes it from earlier and later tables with the same name.
     pub relation: u32,
-    /// Which of [`super::shapes::SHAPES`] it has.
-    pub shape: usize,
-    /// How often the publication got it or lost it: it has it while that is odd.
+    /// Its column layout: an index into [`super::shapes::LAYOUTS`].
+    pub layout: usize,
+    /// How often it was added to or removed from the publication. It is published while this is odd.
     pub switches: u32,
 }
 
-impl Described {
-    /// Whether the publication has it.
+impl TableDescription {
+    /// Whether the table is in the publication.
     pub fn is_published(&self) -> bool {
         self.switches % 2 == 1
     }
 }
 
-/// How it describes each table.
-pub type Relations = [Described; TABLES.len()];
+/// A server's descriptions of all tables.
+pub type Relations = [TableDescription; TABLES.len()];
 
-/// A record of the WAL that ends a transaction's part.
+/// A WAL record that commits, prepares or rolls back a transaction's part.
 #[derive(Clone, Debug)]
-pub struct Item {
-    /// Where it ends.
+pub struct WalRecord {
+    /// The record's end position.
     pub end: u64,
-    /// How every table was described when it was written.
+    /// The descriptions of all tables when the record was written.
     pub relations: Relations,
-    /// The server's clock.
+    /// The server's clock when the record was written.
     pub time: HybridTime,
-    /// What it says.
+    /// The record's content.
     pub body: Body,
 }
 
-/// See [`Item`].
+/// The content of a [`WalRecord`].
 #[derive(Clone, Debug)]
 pub enum Body {
     /// An ordinary commit.
     Commit(Arc<Part>),
     /// PREPARE TRANSACTION.
     Prepare(String, Arc<Part>),
-    /// COMMIT PREPARED; a branch that the slot had not sent comes with it, as it was prepared.
+    /// COMMIT PREPARED. Includes the prepared branch if the slot has not sent it yet.
     CommitPrepared(String, Option<Prepared>),
     /// ROLLBACK PREPARED.
     RollbackPrepared(String),
 }
 
-/// A position, the rows that were committed there, and by which transactions.
-pub type Moment = (u64, BTreeMap<RowKey, Value>, Seen);
+/// A WAL position, the rows committed at that position, and the snapshot of transaction IDs.
+pub type ServerSnapshot = (u64, BTreeMap<RowKey, Value>, XidSnapshot);
 
 /// A prepared branch.
 #[derive(Clone, Debug)]
@@ -121,25 +121,25 @@ pub struct Prepared {
     pub time: HybridTime,
     /// What it wrote.
     pub part: Arc<Part>,
-    /// What of it the publication had.
+    /// The subset of its writes that was published.
     pub sent: Arc<Part>,
-    /// Prepared before the slot stood: sent only with its COMMIT PREPARED.
+    /// Whether it was prepared before the slot existed. It is then sent only with its COMMIT PREPARED.
     pub late: bool,
 }
 
-/// The state behind a server's lock.
+/// A server's mutable state.
 pub struct State {
     /// The end of its WAL.
     pub lsn: u64,
-    /// Counts commits and prepares: places in the server's order.
+    /// A counter of commits and prepares, which gives their order on this server.
     pub order: u64,
-    /// What a stream can still send.
-    pub wal: VecDeque<Item>,
-    /// The slot forgot everything up to here.
+    /// The records that a stream can still send.
+    pub wal: VecDeque<WalRecord>,
+    /// The slot's confirmed position.
     pub confirmed: u64,
-    /// The end of the last record that it forgot.
-    pub forgotten: u64,
-    /// How its tables are described.
+    /// The end of the last discarded record.
+    pub trimmed: u64,
+    /// The descriptions of the tables.
     pub relations: Relations,
     /// Committed rows.
     pub rows: BTreeMap<RowKey, Value>,
@@ -148,63 +148,63 @@ pub struct State {
     /// Whether there is a slot.
     pub slot: bool,
     /// Whether the slot lost WAL that was not confirmed.
-    pub collected: bool,
-    /// The flush position lies inside a record that is not sent.
-    pub short: bool,
-    /// Somebody waits for the stream to come this far.
-    pub wanted: u64,
-    /// The connection that has the slot.
+    pub wal_lost: bool,
+    /// Whether the flush position is inside a record that is not sent.
+    pub short_flush: bool,
+    /// The position that a caller is waiting for the stream to reach.
+    pub requested: u64,
+    /// The connection that is using the slot, or 0.
     pub connection: u64,
-    /// Somebody is making the slot, and has its name meanwhile.
+    /// Whether the slot is being created, which reserves its name.
     creating: bool,
     next_xid: u32,
 }
 
 impl State {
-    /// What of a transaction's part the publication has.
+    /// Returns the published subset of a transaction's part.
     fn published(&self, part: &Part) -> Part {
         let changes = part.changes.iter().filter(|change| self.relations[change.key.0].is_published());
         Part { changes: changes.cloned().collect(), ..*part }
     }
 
-    /// Whether no prepared transaction holds a table.
-    fn is_free(&self, table: usize) -> bool {
-        let mut held = self.prepared.values().flat_map(|prepared| &prepared.part.changes);
-        !held.any(|change| change.key.0 == table)
+    /// Whether no prepared transaction has written to a table.
+    fn is_unlocked(&self, table: usize) -> bool {
+        let mut changes = self.prepared.values().flat_map(|prepared| &prepared.part.changes);
+        !changes.any(|change| change.key.0 == table)
     }
 
-    fn moment(&self) -> Moment {
+    fn snapshot(&self) -> ServerSnapshot {
         let mut running: Vec<u32> = self.prepared.values().map(|prepared| prepared.part.xid).collect();
         running.sort_unstable();
         let begun_below = self.next_xid + 1;
         let ended_below = running.first().copied().unwrap_or(begun_below);
-        (self.lsn, self.rows.clone(), Seen { ended_below, begun_below, running })
+        (self.lsn, self.rows.clone(), XidSnapshot { xmin: ended_below, xmax: begun_below, running })
     }
 }
 
-/// A server.
+/// A simulated source server.
 pub struct Server {
-    /// Its place among all servers.
+    /// The server's index.
     pub number: usize,
     /// The source tablet's name.
     pub name: String,
-    /// See [`super::plan::Plan::alike`].
-    alike: bool,
-    /// How far its clock is off, in microseconds.
-    pub clock_off_micros: i64,
+    /// See [`super::plan::Plan::uniform_wal`].
+    uniform_wal: bool,
+    /// The server's clock skew, in microseconds.
+    pub clock_skew_micros: i64,
     world: World,
     state: Mutex<State>,
     silence: Silence,
-    /// There is something to send.
+    /// Notified when there is something to send.
     pub changed: Notify,
 }
 
 impl Server {
-    /// A server with these rows.
+    /// Creates a server with these rows.
     pub fn new(
         world: &World,
-        (number, alike): (usize, bool),
-        clock_off_micros: i64,
+        (number, uniform_wal): (usize, bool),
+        clock_skew_micros: i64,
         rows: BTreeMap<RowKey, Value>,
     ) -> Arc<Self> {
         let state = State {
@@ -212,18 +212,18 @@ impl Server {
             order: 0,
             wal: VecDeque::new(),
             confirmed: 0,
-            forgotten: 0,
-            relations: std::array::from_fn(|number| Described {
+            trimmed: 0,
+            relations: std::array::from_fn(|number| TableDescription {
                 relation: number as u32 + 1,
-                shape: SHAPES_STAY,
+                layout: DEFAULT_LAYOUT,
                 switches: 1,
             }),
             rows,
             prepared: BTreeMap::new(),
             slot: false,
-            collected: false,
-            short: false,
-            wanted: 0,
+            wal_lost: false,
+            short_flush: false,
+            requested: 0,
             connection: 0,
             creating: false,
             next_xid: 700,
@@ -231,8 +231,8 @@ impl Server {
         Arc::new(Self {
             number,
             name: format!("shard-{number}"),
-            alike,
-            clock_off_micros,
+            uniform_wal,
+            clock_skew_micros,
             world: world.clone(),
             state: Mutex::new(state),
             silence: Silence::default(),
@@ -240,36 +240,36 @@ impl Server {
         })
     }
 
-    /// Its state.
+    /// Locks the server's state.
     pub fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap()
     }
 
-    /// Its clock.
+    /// Reads the server's clock.
     pub fn now(&self) -> HybridTime {
-        HybridTime::from_micros(self.world.now().micros().saturating_add_signed(self.clock_off_micros))
+        HybridTime::from_micros(self.world.now().micros().saturating_add_signed(self.clock_skew_micros))
     }
 
-    /// Waits while it is silent.
-    pub async fn answers(&self) {
-        self.silence.is_over().await;
+    /// Waits while the server is silent.
+    pub async fn wait_responsive(&self) {
+        self.silence.wait().await;
     }
 
-    /// Neither sends nor answers for so long.
-    pub fn falls_silent(&self, millis: u64) {
-        self.silence.lasts(millis);
+    /// Stops sending and responding for `millis` milliseconds.
+    pub fn go_silent(&self, millis: u64) {
+        self.silence.start(millis);
     }
 
     fn write(&self, state: &mut State, body: Body) -> u64 {
-        state.lsn += if self.alike { 32 } else { self.world.chance(|chance| chance.between(8, 400)) };
+        state.lsn += if self.uniform_wal { 32 } else { self.world.with_rng(|rng| rng.between(8, 400)) };
         state.order += 1;
-        let item = Item { end: state.lsn, relations: state.relations, time: self.now(), body };
+        let item = WalRecord { end: state.lsn, relations: state.relations, time: self.now(), body };
         self.world.event(("wal", self.number, item.end), || format!("{} writes {:?}", self.name, item));
         if state.slot {
             state.wal.push_back(item);
         }
-        state.short = self.world.strikes(Kind::ShortFlush, 0.3);
-        if state.short {
+        state.short_flush = self.world.should_inject(FaultKind::ShortFlush, 0.3);
+        if state.short_flush {
             state.lsn += 24;
         }
         self.changed.notify_one();
@@ -281,7 +281,7 @@ impl Server {
         state.next_xid
     }
 
-    /// An ordinary commit; answers its place.
+    /// Commits an ordinary transaction, and returns its index in the server's order.
     pub fn commit(&self, mut part: Part) -> u64 {
         let state = &mut *self.state();
         part.xid = Self::take_xid(state);
@@ -290,19 +290,19 @@ impl Server {
         self.write(state, Body::Commit(Arc::new(sent)))
     }
 
-    /// Prepares a branch; answers its place.
+    /// Prepares a branch, and returns its index in the server's order.
     pub fn prepare(&self, gid: &str, mut part: Part) -> u64 {
         let state = &mut *self.state();
         part.xid = Self::take_xid(state);
         let (sent, part) = (Arc::new(state.published(&part)), Arc::new(part));
-        let place = self.write(state, Body::Prepare(gid.to_owned(), Arc::clone(&sent)));
+        let order = self.write(state, Body::Prepare(gid.to_owned(), Arc::clone(&sent)));
         let end = state.wal.back().map_or(state.lsn, |item| item.end);
         let prepared = Prepared { end, time: self.now(), part, sent, late: false };
         assert!(state.prepared.insert(gid.to_owned(), prepared).is_none(), "gid {gid} is in use on {}", self.name);
-        place
+        order
     }
 
-    /// Commits a prepared branch; answers its place.
+    /// Commits a prepared branch, and returns the commit's index in the server's order.
     pub fn commit_prepared(&self, gid: &str) -> u64 {
         let state = &mut *self.state();
         let prepared = state.prepared.remove(gid).unwrap();
@@ -317,69 +317,67 @@ impl Server {
         self.write(state, Body::RollbackPrepared(gid.to_owned()));
     }
 
-    /// What is committed once everything that is prepared now has ended, and the position of that.
-    pub async fn snapshot(&self) -> Moment {
-        self.end_of_prepared().await;
-        self.state().moment()
+    /// Waits until all currently prepared transactions have ended, then takes a snapshot.
+    pub async fn snapshot(&self) -> ServerSnapshot {
+        self.wait_for_prepared().await;
+        self.state().snapshot()
     }
 
-    /// Makes a slot, once everything that is prepared now has ended; answers where it starts, and what is in the copy. What
-    /// stood under its name is dropped first. `None` while somebody reads that, or is making it: as long as the other answer lives.
-    pub async fn create_slot(self: Arc<Self>) -> Option<(Moment, Creation)> {
+    /// Drops any existing slot, waits until all currently prepared transactions have ended, and creates a slot. Returns the snapshot at its start. Returns `None` if the slot is being read, or is being created (while an earlier call's guard is alive).
+    pub async fn create_slot(self: Arc<Self>) -> Option<(ServerSnapshot, CreationGuard)> {
         let creation = {
             let state = &mut *self.state();
             let is_read = state.slot && state.connection != 0;
             if is_read || std::mem::replace(&mut state.creating, true) {
                 return None;
             }
-            let was_there = state.slot;
-            self.world.event(("drops", self.number, was_there), || {
-                format!("{} drops what stands under the slot's name: {was_there}", self.name)
+            let existed = state.slot;
+            self.world.event(("drops", self.number, existed), || {
+                format!("{} drops what stands under the slot's name: {existed}", self.name)
             });
-            (state.slot, state.connection, state.collected) = (false, 0, false);
+            (state.slot, state.connection, state.wal_lost) = (false, 0, false);
             state.wal.clear();
-            Creation(Arc::clone(&self))
+            CreationGuard(Arc::clone(&self))
         };
-        self.end_of_prepared().await;
+        self.wait_for_prepared().await;
         let state = &mut *self.state();
         for prepared in state.prepared.values_mut() {
             prepared.late = true;
-            self.world.struck(Kind::LateBranch);
+            self.world.count_fault(FaultKind::LateBranch);
         }
         (state.slot, state.confirmed) = (true, state.lsn);
         self.world.event(("slot", self.number, state.lsn), || format!("{} has a slot at {}", self.name, state.lsn));
-        Some((state.moment(), creation))
+        Some((state.snapshot(), creation))
     }
 
-    /// The publication does not have these tables yet.
-    pub fn begins_without(&self, tables: impl Iterator<Item = usize>) {
+    /// Starts with these tables not yet in the publication.
+    pub fn start_unpublished(&self, tables: impl Iterator<Item = usize>) {
         let state = &mut *self.state();
         tables.for_each(|table| state.relations[table].switches = 0);
     }
 
-    /// The publication has all tables from here on; whether it had not.
-    pub fn publishes_all(&self) -> bool {
+    /// Adds all tables to the publication. Returns whether any was missing.
+    pub fn publish_all(&self) -> bool {
         let mut state = self.state();
-        let out = state.relations.iter_mut().filter(|table| !table.is_published());
-        let added = out.map(|table| table.switches += 1).count() > 0;
+        let unpublished = state.relations.iter_mut().filter(|table| !table.is_published());
+        let added = unpublished.map(|table| table.switches += 1).count() > 0;
         drop(state);
         self.changed.notify_one();
         added
     }
 
-    /// The publication loses a table: nothing is sent of what is written to it until it returns. Not while a prepared transaction
-    /// holds it.
-    pub fn publishes_no_more(&self, table: usize) -> bool {
+    /// Removes a table from the publication, so that its writes are not sent until it is added again. Returns false if it is not published, or a prepared transaction has locked it.
+    pub fn unpublish(&self, table: usize) -> bool {
         let state = &mut *self.state();
-        let goes = state.is_free(table) && state.relations[table].is_published();
-        state.relations[table].switches += u32::from(goes);
-        goes
+        let removed = state.is_unlocked(table) && state.relations[table].is_published();
+        state.relations[table].switches += u32::from(removed);
+        removed
     }
 
-    /// Another table takes the place of this one, with the same rows; not while a prepared transaction holds it.
-    pub fn replaces(&self, table: usize) -> bool {
+    /// Replaces a table with another that has the same rows. Returns false if a prepared transaction has locked it.
+    pub fn replace_table(&self, table: usize) -> bool {
         let state = &mut *self.state();
-        let free = state.is_free(table);
+        let free = state.is_unlocked(table);
         if free {
             state.relations[table].relation += TABLES.len() as u32;
             self.world.event(("replaced", self.number, table), || format!("{} replaces {}", self.name, TABLES[table]));
@@ -387,61 +385,61 @@ impl Server {
         free
     }
 
-    /// Tables that may be altered have their first shape.
-    pub fn begins_altered(&self) {
+    /// Starts the tables that may be altered with the first layout.
+    pub fn start_with_first_layout(&self) {
         let state = &mut *self.state();
-        LATER_TABLES.iter().for_each(|table| state.relations[*table].shape = 0);
+        LATER_TABLES.iter().for_each(|table| state.relations[*table].layout = 0);
     }
 
-    /// The table gets its next shape, if there is one; not while a prepared transaction holds it.
-    pub fn alters(&self, table: usize) -> bool {
+    /// Gives a table its next layout. Returns false if there is none, or a prepared transaction has locked the table.
+    pub fn alter_table(&self, table: usize) -> bool {
         let state = &mut *self.state();
-        let free = state.is_free(table) && state.relations[table].shape + 1 < SHAPES.len();
-        if free {
-            state.relations[table].shape += 1;
+        let can_alter = state.is_unlocked(table) && state.relations[table].layout + 1 < LAYOUTS.len();
+        if can_alter {
+            state.relations[table].layout += 1;
             self.world.event(("altered", self.number, table), || format!("{} alters {}", self.name, TABLES[table]));
         }
-        free
+        can_alter
     }
 
-    async fn end_of_prepared(&self) {
+    async fn wait_for_prepared(&self) {
         let running: Vec<(String, u64)> =
             self.state().prepared.iter().map(|(gid, prepared)| (gid.clone(), prepared.end)).collect();
-        let left = |state: &State| {
-            running.iter().any(|(gid, end)| state.prepared.get(gid).is_some_and(|held| held.end == *end))
+        let any_running = |state: &State| {
+            running.iter().any(|(gid, end)| state.prepared.get(gid).is_some_and(|current| current.end == *end))
         };
-        while left(&self.state()) {
+        while any_running(&self.state()) {
             self.world.sleep_ms(10, 100).await;
         }
     }
 
-    /// The first record that ends above this position.
-    pub fn item_after(&self, position: u64) -> Option<Item> {
+    /// Returns the first record that ends after this position.
+    pub fn item_after(&self, position: u64) -> Option<WalRecord> {
         let state = self.state();
         state.wal.get(state.wal.partition_point(|item| item.end <= position)).cloned()
     }
 
-    /// The slot forgets everything up to here.
+    /// Advances the slot, and discards the WAL up to `upto`.
     pub fn confirm(&self, upto: u64) {
         let state = &mut *self.state();
         state.confirmed = state.confirmed.max(upto);
         while state.wal.front().is_some_and(|item| item.end <= state.confirmed) {
-            state.forgotten = state.wal.pop_front().map_or(0, |item| item.end);
+            state.trimmed = state.wal.pop_front().map_or(0, |item| item.end);
         }
     }
 }
 
-/// A slot that is being made: one that is cut off leaves the name free.
-pub struct Creation(Arc<Server>);
+/// A guard for a slot that is being created. Dropping it frees the name, even if the creation was interrupted.
+pub struct CreationGuard(Arc<Server>);
 
-impl Drop for Creation {
+impl Drop for CreationGuard {
     fn drop(&mut self) {
         self.0.state().creating = false;
     }
 }
 
-fn count(rows: &mut BTreeMap<RowKey, Value>, key: RowKey, more: i64) {
-    match counted(rows.get(&key), more) {
+fn count(rows: &mut BTreeMap<RowKey, Value>, key: RowKey, delta: i64) {
+    match add_count(rows.get(&key), delta) {
         Some(value) => drop(rows.insert(key, value)),
         None => drop(rows.remove(&key)),
     }
@@ -467,7 +465,7 @@ fn apply(rows: &mut BTreeMap<RowKey, Value>, part: &Part) {
     }
 }
 
-/// How many tables there are, as relation numbers.
+/// Returns each table's relation ID in the stream, and its name.
 pub fn relations() -> impl Iterator<Item = (u32, &'static str)> {
     (0..).zip(TABLES)
 }

@@ -1,22 +1,21 @@
-//! The shapes that a simulated table has, one after another: columns go and come while their rows stay.
+//! The successive column layouts of a simulated table: columns are dropped and added while the rows stay.
 
 use super::history::{ENTRIES, Value};
 use untorn::coordinator::PublishedColumn;
 use untorn::record::Column;
 
-/// The columns of each shape. `was` is dropped; `empty` is added, NULL in the rows that stand, and dropped again; `new` has a
-/// default.
-pub const SHAPES: [&[&str]; 5] = [
+/// The columns of each layout. `was` is dropped; `empty` is added, NULL in existing rows, and dropped again; `new` has a default.
+pub const LAYOUTS: [&[&str]; 5] = [
     &["id", "was", "a", "b"],
     &["id", "a", "b"],
     &["id", "a", "b", "empty"],
     &["id", "a", "b", "empty", "new"],
     &["id", "a", "b", "new"],
 ];
-/// The shape of tables that are never altered.
-pub const SHAPES_STAY: usize = 1;
+/// The layout of tables that are never altered.
+pub const DEFAULT_LAYOUT: usize = 1;
 
-/// What a row holds in a column; `None` is NULL.
+/// Returns a row's value in a column. `None` is NULL.
 pub fn cell<'a>(column: &'a str, id: &'a str, [a, b]: &'a Value) -> Option<&'a str> {
     match column {
         "id" => Some(id),
@@ -27,16 +26,16 @@ pub fn cell<'a>(column: &'a str, id: &'a str, [a, b]: &'a Value) -> Option<&'a s
     }
 }
 
-/// A table's columns under a shape, as its stream and its copies say them.
-pub fn columns(table: u32, shape: usize) -> Vec<Column> {
+/// Returns a table's columns in a layout, as its stream and its copies report them.
+pub fn columns(table: u32, layout: usize) -> Vec<Column> {
     let keyed = table as usize != ENTRIES;
     let column =
         |name: &&str| Column { name: (*name).to_owned(), type_name: "text".into(), key: keyed && *name == "id" };
-    SHAPES[shape].iter().map(column).collect()
+    LAYOUTS[layout].iter().map(column).collect()
 }
 
-/// The same as the server's catalog describes them.
-pub fn published(shape: usize) -> Vec<PublishedColumn> {
+/// Returns a layout's columns as the server's catalog describes them.
+pub fn published(layout: usize) -> Vec<PublishedColumn> {
     let number = |name: &str| ["id", "was", "a", "b", "empty", "new"].iter().position(|known| *known == name).unwrap();
     let column = |name: &&str| PublishedColumn {
         number: number(name) as i16 + 1,
@@ -44,5 +43,5 @@ pub fn published(shape: usize) -> Vec<PublishedColumn> {
         type_id: 25,
         filled: *name == "new",
     };
-    SHAPES[shape].iter().map(column).collect()
+    LAYOUTS[layout].iter().map(column).collect()
 }

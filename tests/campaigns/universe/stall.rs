@@ -1,27 +1,27 @@
-//! Sources that fall silent, and connections that break or stand still.
+//! Sources that go silent, and connections that break or stall.
 
-use super::faults::Kind;
+use super::faults::FaultKind;
 use super::world::World;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use untorn::source::SourceError;
 
-/// Until when a connection stands still. Whoever waits for it may be interrupted, and waits on when it comes again.
+/// The time until which a connection is stalled. A wait may be canceled, and the next call resumes it.
 #[derive(Default)]
 pub struct Stall(Option<Instant>);
 
 impl Stall {
-    /// Breaks now and then; stands still now and then, so that streams are met in any order.
+    /// Occasionally breaks or stalls the connection, so that streams interleave in any order.
     ///
     /// # Errors
     /// The connection was lost.
-    pub async fn pass(&mut self, world: &World) -> Result<(), SourceError> {
-        if world.strikes(Kind::ConnectionLost, 0.02) {
+    pub async fn inject(&mut self, world: &World) -> Result<(), SourceError> {
+        if world.should_inject(FaultKind::ConnectionLost, 0.02) {
             return Err(SourceError::Retry("the connection was lost".into()));
         }
-        if self.0.is_none() && world.strikes(Kind::ReorderStreams, 0.05) {
-            let millis = world.chance(|chance| chance.skewed(10, 8_000));
+        if self.0.is_none() && world.should_inject(FaultKind::ReorderStreams, 0.05) {
+            let millis = world.with_rng(|rng| rng.skewed(10, 8_000));
             self.0 = Some(Instant::now() + Duration::from_millis(millis));
         }
         if let Some(until) = self.0 {
@@ -32,18 +32,18 @@ impl Stall {
     }
 }
 
-/// Until when a source neither sends nor answers.
+/// The time until which a source neither sends nor responds.
 #[derive(Default)]
 pub struct Silence(watch::Sender<Option<Instant>>);
 
 impl Silence {
-    /// From now on, for so long; what was said before no longer counts.
-    pub fn lasts(&self, millis: u64) {
+    /// Starts a silence of `millis` milliseconds, replacing any earlier one.
+    pub fn start(&self, millis: u64) {
         self.0.send_replace(Some(Instant::now() + Duration::from_millis(millis)));
     }
 
-    /// Waits until it is over.
-    pub async fn is_over(&self) {
+    /// Waits until the silence is over.
+    pub async fn wait(&self) {
         let mut watched = self.0.subscribe();
         loop {
             let until = *watched.borrow_and_update();

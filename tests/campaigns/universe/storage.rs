@@ -1,6 +1,6 @@
-//! A tablet's storage on a simulated disk: what was not synced when its process dies is lost, or survives in part.
+//! A tablet's storage on a simulated disk. When the process dies, unsynced writes are lost or survive in part.
 
-use super::faults::Kind;
+use super::faults::FaultKind;
 use super::world::World;
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -9,24 +9,24 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use untorn::tablet::keys::KeyKind as Kept;
 use untorn::tablet::store::{Read, Scanned, Space, Store, StoreBatch, StoreFailed};
 
-type Changed = Vec<(Space, Vec<u8>, Option<Bytes>)>;
+type UndoLog = Vec<(Space, Vec<u8>, Option<Bytes>)>;
 
 #[derive(Default)]
 struct Disk {
     entries: BTreeMap<(Space, Vec<u8>), Bytes>,
-    /// For each batch that is not durable, what it replaced.
-    unsynced: Vec<Changed>,
-    /// Which process may write.
+    /// For each batch that is not durable, the values that it replaced.
+    unsynced: Vec<UndoLog>,
+    /// The process that may write.
     process: u64,
-    /// A barrier has failed: nobody knows what of it is durable.
+    /// Whether a sync has failed, so that it is unknown which writes are durable.
     failed: bool,
-    /// How likely the process is killed before the next batch.
-    odds: f64,
-    /// The process was killed, and not the machine: what it had written is there.
+    /// The probability that the process is killed before the next batch.
+    kill_probability: f64,
+    /// Whether only the process was killed, not the machine, so that its writes survive.
     killed: bool,
 }
 
-/// The storage as one process has it open.
+/// One process's handle to the storage.
 #[derive(Clone)]
 pub struct SimStore {
     world: World,
@@ -38,24 +38,24 @@ pub struct SimStore {
 const PAGE: usize = 64;
 
 impl SimStore {
-    /// An empty disk.
+    /// Creates an empty disk.
     pub fn new(world: &World) -> Self {
         Self { world: world.clone(), disk: Arc::default(), process: 0 }
     }
 
-    /// The process that had it open is dead: what is left is for the next one.
+    /// Simulates a crash of the process that had the disk open, and hands what survives to the next process.
     pub fn crash(&mut self) {
         let disk = &mut *self.disk.lock().unwrap();
         let (failed, killed) = (std::mem::take(&mut disk.failed), std::mem::take(&mut disk.killed));
         let survive = if killed && !failed {
             disk.unsynced.len()
-        } else if !disk.unsynced.is_empty() && (self.world.strikes(Kind::TornTail, 1.0) || failed) {
-            self.world.chance(|chance| chance.below(disk.unsynced.len() + 1))
+        } else if !disk.unsynced.is_empty() && (self.world.should_inject(FaultKind::TornTail, 1.0) || failed) {
+            self.world.with_rng(|rng| rng.below(disk.unsynced.len() + 1))
         } else {
             0
         };
-        for changed in disk.unsynced.split_off(survive).into_iter().rev() {
-            for (space, key, before) in changed.into_iter().rev() {
+        for undo in disk.unsynced.split_off(survive).into_iter().rev() {
+            for (space, key, before) in undo.into_iter().rev() {
                 match before {
                     Some(value) => disk.entries.insert((space, key), value),
                     None => disk.entries.remove(&(space, key)),
@@ -70,7 +70,7 @@ impl SimStore {
         self.disk.lock().unwrap()
     }
 
-    fn alive(&self, disk: &Disk) -> Result<(), StoreFailed> {
+    fn check_alive(&self, disk: &Disk) -> Result<(), StoreFailed> {
         if disk.process == self.process { Ok(()) } else { Err(StoreFailed("this process is dead".into())) }
     }
 }
@@ -103,7 +103,7 @@ impl Read for SimStore {
 }
 
 impl Store for SimStore {
-    /// Reads run in one go, with no write between: what is stored now is frozen for as long as they take.
+    /// Reads run without any write in between, so the current contents serve as a snapshot.
     type View = Self;
 
     fn view(&self) -> Self {
@@ -112,41 +112,41 @@ impl Store for SimStore {
 
     fn write(&self, batch: StoreBatch) -> Result<(), StoreFailed> {
         let disk = &mut *self.disk();
-        self.alive(disk)?;
+        self.check_alive(disk)?;
         let has = |kind: Kept| {
             batch.changes.iter().any(|(_, key, value)| value.is_some() && key.first() == Some(&(kind as u8)))
         };
-        // Where a transaction is applied in part is where it matters.
-        let odds = match (has(Kept::PartlyApplied), has(Kept::Version) && !has(Kept::Applied)) {
+        // A kill matters most while a transaction is partly applied.
+        let probability = match (has(Kept::PartlyApplied), has(Kept::Version) && !has(Kept::Applied)) {
             (true, _) => 0.05,
             (_, true) => 0.01,
             _ => 0.002,
         };
-        let odds = std::mem::replace(&mut disk.odds, odds);
-        if self.world.strikes(Kind::KilledInWrite, odds) {
+        let probability = std::mem::replace(&mut disk.kill_probability, probability);
+        if self.world.should_inject(FaultKind::KilledInWrite, probability) {
             (disk.killed, disk.process) = (true, disk.process + 1);
-            self.alive(disk)?;
+            self.check_alive(disk)?;
         }
-        let mut changed = Vec::with_capacity(batch.changes.len());
+        let mut undo = Vec::with_capacity(batch.changes.len());
         for (space, key, value) in batch.changes {
             let before = match value {
                 Some(value) => disk.entries.insert((space, key.clone()), value.into()),
                 None => disk.entries.remove(&(space, key.clone())),
             };
-            changed.push((space, key, before));
+            undo.push((space, key, before));
         }
-        disk.unsynced.push(changed);
+        disk.unsynced.push(undo);
         Ok(())
     }
 
     fn sync(&self) -> Result<(), StoreFailed> {
         let disk = &mut *self.disk();
-        self.alive(disk)?;
-        if self.world.strikes(Kind::FailedBarrier, 0.001) {
+        self.check_alive(disk)?;
+        if self.world.should_inject(FaultKind::FailedBarrier, 0.001) {
             disk.failed = true;
             return Err(StoreFailed("the simulated disk failed".into()));
         }
-        // After a barrier that failed the next ones say yes, and keep nothing.
+        // After a failed sync, later syncs report success but persist nothing.
         if !disk.failed {
             disk.unsynced.clear();
         }

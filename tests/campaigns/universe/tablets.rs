@@ -1,8 +1,8 @@
-//! Replica tablets: the product's engine over a simulated disk, behind a link or in the leader's process.
+//! Replica tablets: the product's engine on a simulated disk, either across the network or in the leader's process.
 
-use super::faults::Kind;
-use super::network::{Network, Place};
-use super::process::Life;
+use super::faults::FaultKind;
+use super::network::{Network, Endpoint};
+use super::process::Node;
 use super::properties::aged;
 use super::storage::SimStore;
 use super::world::World;
@@ -22,7 +22,7 @@ use untorn::tablet::keys::KeyKind as Kept;
 use untorn::tablet::store::Read;
 use untorn::tablet::{
     Announced, Applied, ApplyBatch, ChunkBatch, CopyBatch, DropChunks, FillRequest, LocalRead, ProvisionalBatch,
-    ReadPage, ReadRequest, RefusedWrite, Stored, StreamMark, TabletError, TabletLeader, TabletStats, TrimStep, Trimmed,
+    ReadPage, ReadRequest, RefusedWrite, Stored, StreamWatermark, TabletError, TabletLeader, TabletStats, TrimStep, Trimmed,
 };
 
 struct Running {
@@ -38,27 +38,27 @@ pub struct TabletProcess {
     options: TabletOptions,
     store: Mutex<SimStore>,
     running: Mutex<Option<Running>>,
-    /// The decision that it refuses, and when the cause is mended.
+    /// The decision that the tablet rejects, and when the cause will be fixed.
     refusing: Mutex<Option<(LogPosition, Instant)>>,
-    /// The first safe time that it was told in this life.
-    told: Mutex<Option<HybridTime>>,
-    /// Whether it answers.
+    /// The first safe time that the tablet received since it last started.
+    first_safe_time: Mutex<Option<HybridTime>>,
+    /// Whether the tablet has stopped responding.
     stopped: watch::Sender<bool>,
-    /// How often it died.
-    deaths: watch::Sender<u64>,
-    /// The highest epochs that it has let in by name: of owners, and of each stream's pullers.
+    /// How often the tablet has crashed.
+    crashes: watch::Sender<u64>,
+    /// The highest epochs that were announced successfully: the owner's, and each stream's puller's.
     admitted: Mutex<(Epoch, BTreeMap<SourceTabletId, Epoch>)>,
 }
 
-/// In whose name something is asked of a tablet.
+/// The epochs that a request to a tablet carries.
 #[derive(Clone, Copy)]
-struct Name {
+struct Epochs {
     owner: Epoch,
     puller: Option<(SourceTabletId, Epoch)>,
 }
 
 impl TabletProcess {
-    /// A tablet with an empty disk.
+    /// Creates and starts a tablet with an empty disk.
     pub fn new(world: &World, number: u32, options: TabletOptions) -> Arc<Self> {
         let process = Self {
             world: world.clone(),
@@ -67,31 +67,31 @@ impl TabletProcess {
             store: Mutex::new(SimStore::new(world)),
             running: Mutex::default(),
             refusing: Mutex::default(),
-            told: Mutex::default(),
+            first_safe_time: Mutex::default(),
             stopped: watch::Sender::new(false),
-            deaths: watch::Sender::new(0),
+            crashes: watch::Sender::new(0),
             admitted: Mutex::default(),
         };
         process.start();
         Arc::new(process)
     }
 
-    /// Starts; a barrier that fails meanwhile ends the process, and it is started again.
+    /// Starts the tablet. If a sync fails during startup, the process crashes and starts again.
     fn start(&self) {
-        while !self.starts() {
+        while !self.try_start() {
             self.store.lock().unwrap().crash();
         }
     }
 
-    fn starts(&self) -> bool {
+    fn try_start(&self) -> bool {
         let store = self.store.lock().unwrap().clone();
         match start(vec![(format!("r{}", self.number), store)], self.options) {
             Ok((mut engines, workers)) => {
                 let mut tasks = JoinSet::new();
                 workers.into_iter().for_each(|worker| drop(tasks.spawn(worker.into_task())));
                 *self.running.lock().unwrap() = engines.pop().map(|engine| {
-                    let tidied = engine.clone();
-                    tasks.spawn(async move { tidied.work_ahead().await });
+                    let background = engine.clone();
+                    tasks.spawn(async move { background.run_background_work().await });
                     Running { engine, _workers: tasks }
                 });
                 true
@@ -103,66 +103,66 @@ impl TabletProcess {
         }
     }
 
-    /// Dies and starts again: what was not synced is lost.
+    /// Crashes and restarts the tablet. Unsynced writes may be lost.
     pub fn crash(&self) {
         self.world.event(("tablet dies", self.number), || format!("tablet {} dies", self.number));
-        (*self.running.lock().unwrap(), *self.told.lock().unwrap()) = (None, None);
+        (*self.running.lock().unwrap(), *self.first_safe_time.lock().unwrap()) = (None, None);
         self.store.lock().unwrap().crash();
         self.start();
-        self.deaths.send_modify(|deaths| *deaths += 1);
+        self.crashes.send_modify(|crashes| *crashes += 1);
     }
 
-    /// Its disk.
+    /// Returns the tablet's disk.
     pub fn disk(&self) -> SimStore {
         self.store.lock().unwrap().clone()
     }
 
-    /// What is on its disk although nothing is undecided and no copy is on its way: it would stay for ever.
-    pub fn left_over(&self) -> Option<String> {
+    /// Describes anything that is on disk although nothing is undecided and no copy is in progress. It would stay forever.
+    pub fn leftovers(&self) -> Option<String> {
         let store = self.disk();
         let kinds = [
             Kept::PartlyApplied,
             Kept::RolledBack,
             Kept::Copying,
-            Kept::Unfilled,
-            Kept::Owed,
+            Kept::PendingFill,
+            Kept::PendingRemoval,
             Kept::Provisional,
             Kept::Run,
-            Kept::RunLeft,
-            Kept::Beside,
-            Kept::Arrived,
+            Kept::RunRemaining,
+            Kept::PendingReinsert,
+            Kept::EarlyCopy,
         ];
-        // What the snapshots of copies see goes once their rows are gone, but for the last ones'.
+        // A copy's snapshot information is deleted once its rows are gone, except for the most recent copies.
         let parts = |kind: Kept| {
-            let (from, below) = kind.all();
+            let (from, below) = kind.bounds();
             let keys = store.scan(kind.space(), &from, &below).filter_map(Result::ok).map(|(key, _)| key);
             let mut parts: BTreeMap<Vec<u8>, usize> = BTreeMap::new();
             keys.for_each(|key| *parts.entry(key[1..9].to_vec()).or_default() += 1);
             parts
         };
         let switches = parts(Kept::TableSwitch);
-        let seen = parts(Kept::Seen);
+        let seen = parts(Kept::CopySnapshot);
         let too_many =
             |(part, seen): &(&Vec<u8>, &usize)| **seen > switches.get(*part).copied().unwrap_or_default() + 2;
         if let Some((_, seen)) = seen.iter().find(too_many) {
             return Some(format!("idle: tablet {} keeps what {seen} snapshots of one part see", self.number));
         }
         kinds.into_iter().find_map(|kind| {
-            let (from, below) = kind.all();
+            let (from, below) = kind.bounds();
             let (key, _) = store.scan(kind.space(), &from, &below).next()?.ok()?;
             Some(format!("idle: tablet {} has keys of kind {kind:?}, the first is {key:02x?}", self.number))
         })
     }
 
-    /// Answers or does not.
-    pub fn stop(&self, stopped: bool) {
+    /// Stops or resumes responding.
+    pub fn set_stopped(&self, stopped: bool) {
         self.stopped.send_replace(stopped);
     }
 
-    /// The write that it refuses of these decisions: the same until its cause is mended.
-    fn refuses(&self, batch: &ApplyBatch) -> Option<RefusedWrite> {
+    /// Returns the write in this batch that the tablet rejects, if any. It rejects the same one until the cause is fixed.
+    fn refused_write(&self, batch: &ApplyBatch) -> Option<RefusedWrite> {
         let mut refusing = self.refusing.lock().unwrap();
-        *refusing = refusing.filter(|(_, mended_at)| Instant::now() < *mended_at);
+        *refusing = refusing.filter(|(_, fixed_at)| Instant::now() < *fixed_at);
         let committed = |decided: &Decided| match &decided.work {
             Work::Commit { transaction, .. } => Some((decided.position, *transaction)),
             Work::Discard { .. } | Work::TableSwitch { .. } | Work::Left { .. } | Work::Local(_) => None,
@@ -170,48 +170,48 @@ impl TabletProcess {
         let mut committed = batch.work.iter().filter_map(committed);
         let (position, transaction) = match *refusing {
             Some((refused, _)) => committed.find(|(position, _)| *position == refused)?,
-            None => committed.next().filter(|_| self.world.strikes(Kind::RefusedWrite, 0.02))?,
+            None => committed.next().filter(|_| self.world.should_inject(FaultKind::RefusedWrite, 0.02))?,
         };
-        let millis = self.world.chance(|chance| chance.skewed(500, 30_000));
+        let millis = self.world.with_rng(|rng| rng.skewed(500, 30_000));
         refusing.get_or_insert((position, Instant::now() + Duration::from_millis(millis)));
         let problem = format!("replica-{} refuses transaction {transaction}", self.number).into();
         Some(RefusedWrite { transaction, position, key: String::new(), problem })
     }
 
-    /// It was told of a safe time: what it keeps for readers of the past grows older.
-    fn ages(&self, safe: HybridTime) {
-        let first = *self.told.lock().unwrap().get_or_insert(safe);
-        let apart = Duration::from_micros(safe.micros().saturating_sub(first.micros()));
-        if self.options.keep_age.is_some_and(|kept| apart > 2 * kept)
-            && let Some(broken) = aged::broken(&self.disk(), first)
+    /// Checks, after the tablet received a safe time, that old versions expire.
+    fn check_expiry(&self, safe: HybridTime) {
+        let first = *self.first_safe_time.lock().unwrap().get_or_insert(safe);
+        let elapsed = Duration::from_micros(safe.micros().saturating_sub(first.micros()));
+        if self.options.keep_age.is_some_and(|age| elapsed > 2 * age)
+            && let Some(violation) = aged::violation(&self.disk(), first)
         {
-            self.world.broken(format!("tablet {}: {broken}", self.number));
+            self.world.report_violation(format!("tablet {}: {violation}", self.number));
         }
     }
 
-    /// Whether somebody with a higher epoch has been let in by now: then this one must be refused, whenever it comes.
-    fn is_over(&self, name: Name) -> bool {
+    /// Whether a higher epoch has been admitted, so that a request with these epochs must be rejected.
+    fn is_stale(&self, epochs: Epochs) -> bool {
         let (owner, pullers) = &*self.admitted.lock().unwrap();
         let higher = |(stream, puller)| pullers.get(&stream).is_some_and(|admitted| *admitted > puller);
-        *owner > name.owner || name.puller.is_some_and(higher)
+        *owner > epochs.owner || epochs.puller.is_some_and(higher)
     }
 
-    /// A call in somebody's name that nothing but its epoch may refuse.
-    async fn fenced<T>(
+    /// Runs a call, and reports a violation if it succeeds with stale epochs.
+    async fn check_fencing<T>(
         &self,
-        name: Name,
+        epochs: Epochs,
         call: impl Future<Output = Result<T, TabletError>>,
     ) -> Result<T, TabletError> {
-        let is_over = self.is_over(name);
-        let answer = call.await;
-        if is_over && answer.is_ok() {
-            let Name { owner, puller } = name;
-            self.world.broken(format!("fenced: tablet {} serves owner {owner}, puller {puller:?}", self.number));
+        let is_stale = self.is_stale(epochs);
+        let result = call.await;
+        if is_stale && result.is_ok() {
+            let Epochs { owner, puller } = epochs;
+            self.world.report_violation(format!("fenced: tablet {} serves owner {owner}, puller {puller:?}", self.number));
         }
-        answer
+        result
     }
 
-    fn admits(&self, Name { owner, puller }: Name) {
+    fn admit(&self, Epochs { owner, puller }: Epochs) {
         let (highest, pullers) = &mut *self.admitted.lock().unwrap();
         *highest = owner.max(*highest);
         if let Some((stream, puller)) = puller {
@@ -220,48 +220,48 @@ impl TabletProcess {
         }
     }
 
-    /// Its engine, if it runs.
+    /// Returns the tablet's engine, if it is running.
     pub fn engine(&self) -> Option<Engine<SimStore>> {
         self.running.lock().unwrap().as_ref().map(|running| running.engine.clone())
     }
 
-    /// Dies and starts again whenever its storage failed: what a server of its own does.
+    /// Restarts the tablet whenever its storage fails, as happens to a standalone tablet server.
     pub async fn supervise(self: Arc<Self>) {
         loop {
-            let mut deaths = self.deaths.subscribe();
+            let mut crashes = self.crashes.subscribe();
             if let Some(engine) = self.engine() {
                 tokio::select! {
                     biased;
-                    _ = deaths.changed() => continue,
+                    _ = crashes.changed() => continue,
                     _ = engine.failed() => {}
                 }
             }
             self.world.sleep_ms(10, 1_000).await;
-            if !deaths.has_changed().unwrap_or(true) {
+            if !crashes.has_changed().unwrap_or(true) {
                 self.crash();
             }
         }
     }
 }
 
-/// A tablet as an applier reaches it.
+/// An applier's client of a tablet.
 pub struct TabletClient {
-    /// The process behind it.
+    /// The tablet's process.
     pub process: Arc<TabletProcess>,
-    /// The caller's.
-    pub life: Arc<Life>,
-    /// The link; none within one process.
+    /// The calling node.
+    pub node: Arc<Node>,
+    /// The network, or `None` if the tablet is in the caller's process.
     pub network: Option<Network>,
 }
 
 impl TabletClient {
     async fn call<T: Send + 'static>(
         &self,
-        what: &'static str,
+        label: &'static str,
         run: impl Fn(Engine<SimStore>) -> BoxFuture<'static, Result<T, TabletError>> + Send + Sync + 'static,
     ) -> Result<T, TabletError> {
         let process = Arc::clone(&self.process);
-        self.life.output().await;
+        self.node.io_point().await;
         let deliver = move || -> BoxFuture<'static, Result<T, TabletError>> {
             let Some(engine) = process.engine() else {
                 return Box::pin(async { Err(TabletError::Indeterminate("nobody listens".into())) });
@@ -269,22 +269,22 @@ impl TabletClient {
             let (call, world, mut stopped) = (run(engine), process.world.clone(), process.stopped.subscribe());
             Box::pin(async move {
                 stopped.wait_for(|stopped| !stopped).await.ok();
-                if world.strikes(Kind::SlowTablet, 0.5) {
+                if world.should_inject(FaultKind::SlowTablet, 0.5) {
                     world.sleep_ms(10, 2_000).await;
                 }
                 call.await
             })
         };
-        let answer = match &self.network {
+        let result = match &self.network {
             Some(network) => {
-                let to = Place::Tablet(self.process.number);
-                let answer = network.call(self.life.place(), to, what, deliver).await;
-                answer.unwrap_or_else(|| Err(TabletError::Indeterminate("no answer came".into())))
+                let to = Endpoint::Tablet(self.process.number);
+                let result = network.call(self.node.endpoint(), to, label, deliver).await;
+                result.unwrap_or_else(|| Err(TabletError::Indeterminate("no answer came".into())))
             }
             None => deliver().await,
         };
-        self.life.output().await;
-        answer
+        self.node.io_point().await;
+        result
     }
 }
 
@@ -293,14 +293,14 @@ impl TabletLeader for TabletClient {
     async fn announce(&self, log_id: &str, tablet: ReplicaTabletId, owner: Epoch) -> Result<Announced, TabletError> {
         let (log_id, process) = (log_id.to_owned(), Arc::clone(&self.process));
         self.call("announce", move |engine| {
-            let (log_id, process, name) = (log_id.clone(), Arc::clone(&process), Name { owner, puller: None });
+            let (log_id, process, epochs) = (log_id.clone(), Arc::clone(&process), Epochs { owner, puller: None });
             Box::pin(async move {
-                let answer = process.fenced(name, engine.announce(&log_id, tablet, owner)).await;
-                // Somebody starts it with another log's folder.
-                if answer.is_ok() && engine.announce("another", tablet, owner).await.is_ok() {
-                    process.world.broken(format!("tablet {} serves two logs", process.number));
+                let result = process.check_fencing(epochs, engine.announce(&log_id, tablet, owner)).await;
+                // Simulate an operator who starts the applier with another log's directory.
+                if result.is_ok() && engine.announce("another", tablet, owner).await.is_ok() {
+                    process.world.report_violation(format!("tablet {} serves two logs", process.number));
                 }
-                answer.inspect(|_| process.admits(name))
+                result.inspect(|_| process.admit(epochs))
             })
         })
         .await
@@ -311,13 +311,13 @@ impl TabletLeader for TabletClient {
         stream: SourceTabletId,
         owner: Epoch,
         puller: Epoch,
-    ) -> Result<StreamMark, TabletError> {
+    ) -> Result<StreamWatermark, TabletError> {
         let process = Arc::clone(&self.process);
         self.call("announce a puller", move |engine| {
-            let (process, name) = (Arc::clone(&process), Name { owner, puller: Some((stream, puller)) });
+            let (process, epochs) = (Arc::clone(&process), Epochs { owner, puller: Some((stream, puller)) });
             Box::pin(async move {
-                let answer = process.fenced(name, engine.announce_puller(stream, owner, puller)).await;
-                answer.inspect(|_| process.admits(name))
+                let result = process.check_fencing(epochs, engine.announce_puller(stream, owner, puller)).await;
+                result.inspect(|_| process.admit(epochs))
             })
         })
         .await
@@ -327,8 +327,8 @@ impl TabletLeader for TabletClient {
         let process = Arc::clone(&self.process);
         self.call("provisional records", move |engine| {
             let (process, batch) = (Arc::clone(&process), batch.clone());
-            let name = Name { owner: batch.owner, puller: Some((batch.stream, batch.puller)) };
-            Box::pin(async move { process.fenced(name, engine.write_provisional(batch)).await })
+            let epochs = Epochs { owner: batch.owner, puller: Some((batch.stream, batch.puller)) };
+            Box::pin(async move { process.check_fencing(epochs, engine.write_provisional(batch)).await })
         })
         .await
     }
@@ -337,8 +337,8 @@ impl TabletLeader for TabletClient {
         let process = Arc::clone(&self.process);
         self.call("a chunk", move |engine| {
             let (process, chunk) = (Arc::clone(&process), chunk.clone());
-            let name = Name { owner: chunk.owner, puller: Some((chunk.stream, chunk.puller)) };
-            Box::pin(async move { process.fenced(name, engine.stage_chunk(chunk)).await })
+            let epochs = Epochs { owner: chunk.owner, puller: Some((chunk.stream, chunk.puller)) };
+            Box::pin(async move { process.check_fencing(epochs, engine.stage_chunk(chunk)).await })
         })
         .await
     }
@@ -368,19 +368,19 @@ impl TabletLeader for TabletClient {
         self.call("decisions", move |engine| {
             let (batch, process) = (batch.clone(), Arc::clone(&process));
             Box::pin(async move {
-                if process.world.is_active(Kind::RefusedWrite)
-                    // Another batch is not looked at.
-                    && engine.heard() == batch.follows
-                    && let Some(refused) = process.refuses(&batch)
+                if process.world.is_active(FaultKind::RefusedWrite)
+                    // The tablet ignores a batch that does not follow its position.
+                    && engine.received() == batch.follows
+                    && let Some(refused) = process.refused_write(&batch)
                 {
                     return Err(TabletError::RefusedWrite(Box::new(refused)));
                 }
-                let (safe, deaths) = (batch.safe, *process.deaths.borrow());
+                let (safe, crashes) = (batch.safe, *process.crashes.borrow());
                 let applied = engine.apply(batch).await;
                 if let (Ok(_), Some(safe)) = (&applied, safe)
-                    && *process.deaths.borrow() == deaths
+                    && *process.crashes.borrow() == crashes
                 {
-                    process.ages(safe.time);
+                    process.check_expiry(safe.time);
                 }
                 applied
             })
@@ -389,8 +389,8 @@ impl TabletLeader for TabletClient {
     }
 
     async fn read(&self, request: ReadRequest) -> Result<ReadPage, TabletError> {
-        // As the console reads: through the tablet's cache of pages.
-        let is_packed = !request.history && self.process.world.chance(|chance| chance.happens(0.8));
+        // Usually read as the console does, through the tablet's page cache.
+        let is_packed = !request.history && self.process.world.with_rng(|rng| rng.happens(0.8));
         self.call("a read", move |engine| {
             let request = request.clone();
             Box::pin(async move {

@@ -1,7 +1,7 @@
-//! The transaction log: the product's engine in memory, whose appends are late, lost, or land although nobody was told.
+//! The transaction log: the product's in-memory engine, with appends that are delayed, lost, or succeed without a response.
 
-use super::faults::Kind;
-use super::process::Life;
+use super::faults::FaultKind;
+use super::process::Node;
 use super::properties::monotone::LogWatch;
 use super::world::World;
 use async_trait::async_trait;
@@ -11,38 +11,38 @@ use untorn::coordinator::Entry;
 use untorn::record::{Epoch, LogPosition};
 use untorn::txn_log::{LogError, LogRecord, MemoryLog, Opened, Snapshot, TransactionLog};
 
-/// The log as one process has it open.
+/// One node's handle to the log.
 #[derive(Clone)]
 pub struct SimLog {
-    /// The world.
+    /// The shared simulation state.
     pub world: World,
     /// The engine, shared by all processes.
     pub engine: MemoryLog,
-    /// Sees every entry that landed.
+    /// Observes every entry that is appended.
     pub watch: Arc<Mutex<LogWatch>>,
-    /// The process.
-    pub life: Arc<Life>,
+    /// The calling node.
+    pub node: Arc<Node>,
     /// The longest ordinary append, in milliseconds.
     pub delay_ms: u64,
 }
 
 impl SimLog {
-    async fn land(&mut self, at: LogPosition, epoch: Epoch, entry: Bytes) -> Result<LogPosition, LogError> {
-        let landed = self.engine.append(at, epoch, entry.clone()).await;
-        if landed.is_ok() {
+    async fn do_append(&mut self, at: LogPosition, epoch: Epoch, entry: Bytes) -> Result<LogPosition, LogError> {
+        let result = self.engine.append(at, epoch, entry.clone()).await;
+        if result.is_ok() {
             self.world.event((at, epoch, &entry[..]), || {
                 let items = Entry::decode(&entry).map(|entry| entry.items);
                 format!("the log takes {at} of {epoch}: {:?}", items.unwrap_or_default())
             });
-            self.watch.lock().unwrap().landed(&self.world, at, epoch, &entry);
+            self.watch.lock().unwrap().on_append(&self.world, at, epoch, &entry);
         }
-        landed
+        result
     }
 
-    async fn reach(&self) -> Result<(), LogError> {
-        self.life.output().await;
+    async fn simulate_request(&self) -> Result<(), LogError> {
+        self.node.io_point().await;
         self.world.sleep_ms(1, self.delay_ms).await;
-        if self.world.strikes(Kind::LogUnavailable, 0.3) {
+        if self.world.should_inject(FaultKind::LogUnavailable, 0.3) {
             return Err(LogError::Unavailable("the simulated log does not answer".into()));
         }
         Ok(())
@@ -52,7 +52,7 @@ impl SimLog {
 #[async_trait]
 impl TransactionLog for SimLog {
     async fn open(&mut self, owner: &str) -> Result<Opened, LogError> {
-        self.reach().await?;
+        self.simulate_request().await?;
         self.engine.open(owner).await
     }
 
@@ -65,50 +65,50 @@ impl TransactionLog for SimLog {
     }
 
     async fn append(&mut self, expected: LogPosition, epoch: Epoch, entry: Bytes) -> Result<LogPosition, LogError> {
-        self.reach().await?;
-        if self.world.strikes(Kind::LateAppend, 0.1) {
+        self.simulate_request().await?;
+        if self.world.should_inject(FaultKind::LateAppend, 0.1) {
             let mut late = self.clone();
             tokio::spawn(async move {
                 late.world.sleep_ms(10, 20_000).await;
-                late.land(expected, epoch, entry).await.ok();
+                late.do_append(expected, epoch, entry).await.ok();
             });
             return Err(LogError::Indeterminate("no answer came".into()));
         }
-        if self.world.strikes(Kind::FailedBarrier, 0.002) {
-            if self.world.chance(|chance| chance.happens(0.5)) {
-                self.land(expected, epoch, entry).await.ok();
+        if self.world.should_inject(FaultKind::FailedBarrier, 0.002) {
+            if self.world.with_rng(|rng| rng.happens(0.5)) {
+                self.do_append(expected, epoch, entry).await.ok();
             }
             return Err(LogError::Poisoned("the simulated disk failed".into()));
         }
-        let landed = self.land(expected, epoch, entry).await;
-        self.life.output().await;
-        if self.world.strikes(Kind::LostAppend, 0.2) {
+        let result = self.do_append(expected, epoch, entry).await;
+        self.node.io_point().await;
+        if self.world.should_inject(FaultKind::LostAppend, 0.2) {
             return Err(LogError::Indeterminate("the answer was lost".into()));
         }
-        landed
+        result
     }
 
     async fn read(&mut self, from: LogPosition, max_bytes: usize) -> Result<Vec<LogRecord>, LogError> {
-        self.reach().await?;
-        let small = self.world.chance(|chance| chance.skewed(200, 1 << 20)) as usize;
-        self.engine.read(from, max_bytes.min(small)).await
+        self.simulate_request().await?;
+        let limit = self.world.with_rng(|rng| rng.skewed(200, 1 << 20)) as usize;
+        self.engine.read(from, max_bytes.min(limit)).await
     }
 
     async fn write_snapshot(&mut self, epoch: Epoch, snapshot: Snapshot) -> Result<(), LogError> {
-        self.reach().await?;
+        self.simulate_request().await?;
         self.world.reached("a snapshot of the fold's state");
         let stored = self.engine.write_snapshot(epoch, snapshot).await;
-        self.life.output().await;
+        self.node.io_point().await;
         stored
     }
 
     async fn read_snapshot(&mut self) -> Result<Option<Snapshot>, LogError> {
-        self.reach().await?;
+        self.simulate_request().await?;
         self.engine.read_snapshot().await
     }
 
     async fn trim(&mut self, epoch: Epoch, up_to: LogPosition) -> Result<(), LogError> {
-        self.reach().await?;
+        self.simulate_request().await?;
         self.engine.trim(epoch, up_to).await
     }
 }

@@ -1,9 +1,9 @@
-//! The source's users.
+//! The workload: simulated users that write to the source.
 
-use super::cdc::{self, CdcTablet, Logged};
-use super::draft::{self, Draft, OPENING, Shape};
-use super::faults::Kind;
-use super::history::{ACCOUNTS, History, MARKERS, Number, RowKey, Span, Value};
+use super::cdc::{self, CdcTablet, WalEntry};
+use super::draft::{self, Draft, OPENING_BALANCE, WorkloadSpec};
+use super::faults::FaultKind;
+use super::history::{ACCOUNTS, History, MARKERS, TxnNumber, RowKey, Span, Value};
 use super::properties::monotone::LogWatch;
 use super::server::{Change, Op, Part, Server};
 use super::world::World;
@@ -13,90 +13,90 @@ use std::time::Duration;
 use tokio::time::Instant;
 use untorn::record::{HybridTime, Record, SourceTransactionId};
 
-/// What the users write to.
+/// The source database.
 #[derive(Clone)]
 pub enum Database {
-    /// Servers that know nothing of each other.
+    /// Independent PostgreSQL servers.
     Servers(Vec<Arc<Server>>),
     /// Tablets with a common clock.
     Tablets(Vec<Arc<CdcTablet>>),
 }
 
-/// The users of one run. Clones are the same users.
+/// The users of one run. Clones share their state.
 #[derive(Clone)]
 pub struct Workload {
-    /// The world.
+    /// The shared simulation state.
     pub world: World,
-    /// What they write to.
+    /// The database that the users write to.
     pub database: Database,
-    /// What they did.
+    /// The history of their transactions.
     pub history: Arc<Mutex<History>>,
-    /// What they may do.
-    pub shape: Shape,
-    /// How many transactions they commit at least.
-    pub wanted: u64,
+    /// The workload's parameters.
+    pub spec: WorkloadSpec,
+    /// The minimum number of transactions to commit.
+    pub target_commits: u64,
     /// The longest pause between two transactions of one user, in milliseconds.
     pub pause_ms: u64,
-    /// Gids that may be used again, and when.
+    /// Gids that may be reused, and from when.
     pub gids: Arc<Mutex<BTreeMap<String, Instant>>>,
-    /// Transactions of a common clock that may still commit.
+    /// With a common clock, the transactions that may still commit.
     pub running: Arc<Mutex<BTreeSet<SourceTransactionId>>>,
-    /// The largest commit time of each key's writer, and of any.
+    /// The largest commit time so far.
     pub clock: Arc<Mutex<HybridTime>>,
-    /// What the log says.
+    /// The observer of the transaction log.
     pub watch: Arc<Mutex<LogWatch>>,
-    /// Whether transactions of a common clock abort.
+    /// With a common clock, whether transactions may abort.
     pub aborts: bool,
 }
 
-/// How long a gid rests between two uses: what a user must wait when the servers' clocks may differ by half a second.
-const GID_RESTS_MS: u64 = 2_000;
+/// The minimum interval between two uses of a gid, which a user must observe when the servers' clocks may differ by half a second.
+const GID_COOLDOWN_MS: u64 = 2_000;
 
 impl Workload {
     fn history(&self) -> MutexGuard<'_, History> {
         self.history.lock().unwrap()
     }
 
-    /// Whether every slot stands.
-    fn all_stand(&self) -> bool {
-        self.watch.lock().unwrap().slots() >= self.shape.tablets
+    /// Whether every slot is recorded in the log.
+    fn all_slots_exist(&self) -> bool {
+        self.watch.lock().unwrap().slots() >= self.spec.tablets
     }
 
-    /// Whether a slot is being made on one of these servers while another's stands.
-    fn is_halfway(&self, servers: &[Arc<Server>], among: &[usize]) -> bool {
-        let stands = |server: &usize| servers[*server].state().slot;
-        among.iter().any(stands) && !among.iter().all(stands)
+    /// Whether some, but not all, of these servers have a slot.
+    fn some_slots_missing(&self, servers: &[Arc<Server>], among: &[usize]) -> bool {
+        let has_slot = |server: &usize| servers[*server].state().slot;
+        among.iter().any(has_slot) && !among.iter().all(has_slot)
     }
 
-    /// The rows that the servers hold before anything is replicated, by server; the history's first transaction.
+    /// Returns the history's first transaction: the rows that each server has before replication starts.
     pub fn opening(&self) -> Draft {
         let mut draft = Draft { number: self.history().begin(), ..Draft::default() };
-        for number in 0..self.shape.accounts {
+        for number in 0..self.spec.accounts {
             let key = (ACCOUNTS, format!("a{number}"));
-            let tablet = (self.shape.home)(&key, self.shape.tablets);
-            let value: Value = [OPENING.to_string(), format!("account {number}")];
+            let tablet = (self.spec.home)(&key, self.spec.tablets);
+            let value: Value = [OPENING_BALANCE.to_string(), format!("account {number}")];
             let op = Op::Insert(value.clone());
             draft.parts.entry(tablet).or_default().push(Change { key: key.clone(), op });
             draft.effects.insert(key, Some(value));
         }
-        self.world.chance(|chance| draft::mark(&mut draft, &self.shape, &mut self.history(), chance));
+        self.world.with_rng(|rng| draft::add_markers(&mut draft, &self.spec, &mut self.history(), rng));
         draft
     }
 
-    /// A source with a common clock has no copy: its accounts are opened by a transaction.
-    pub async fn open(&self) {
+    /// Opens the accounts with a transaction, because a source with a common clock has no initial copy.
+    pub async fn open_accounts(&self) {
         let draft = self.opening();
         if let Database::Tablets(tablets) = &self.database {
             self.common_clock(tablets, draft, false).await;
         }
     }
 
-    /// One user, until enough is committed.
+    /// Runs one user until enough transactions are committed.
     pub async fn user(self) {
-        while self.history().committed < self.wanted {
-            let pause = self.world.chance(|chance| chance.between(1, self.pause_ms));
+        while self.history().committed < self.target_commits {
+            let pause = self.world.with_rng(|rng| rng.between(1, self.pause_ms));
             tokio::time::sleep(Duration::from_millis(pause)).await;
-            let draft = self.world.chance(|chance| draft::draw(&self.shape, &mut self.history(), chance));
+            let draft = self.world.with_rng(|rng| draft::draw(&self.spec, &mut self.history(), rng));
             let Some(draft) = draft else { continue };
             match &self.database {
                 Database::Servers(servers) => self.two_phase(servers, draft).await,
@@ -110,69 +110,69 @@ impl Workload {
         let part = |changes: &[Change]| Part {
             xid: 0,
             changes: changes.to_vec(),
-            streamed: self.world.chance(|chance| chance.happens(0.1)),
+            streamed: self.world.with_rng(|rng| rng.happens(0.1)),
         };
-        let in_one = draft.parts.len() == 1 && self.world.chance(|chance| chance.happens(0.8));
-        if let Some((server, changes)) = draft.parts.iter().next().filter(|_| in_one) {
-            let place = servers[*server].commit(part(changes));
-            self.committed(&draft, HybridTime::MIN);
-            self.span(number, *server, place, Some(place));
+        let one_phase = draft.parts.len() == 1 && self.world.with_rng(|rng| rng.happens(0.8));
+        if let Some((server, changes)) = draft.parts.iter().next().filter(|_| one_phase) {
+            let position = servers[*server].commit(part(changes));
+            self.record_commit(&draft, HybridTime::MIN);
+            self.add_span(number, *server, position, Some(position));
             self.history().unlock(&draft.locks);
             return;
         }
         let name = self.gid(number);
         let gid = |server: usize| format!("{name}@{server}");
         let mut order: Vec<usize> = draft.parts.keys().copied().collect();
-        if self.world.is_active(Kind::GidReuse) && self.world.chance(|chance| chance.happens(0.05)) {
+        if self.world.is_active(FaultKind::GidReuse) && self.world.with_rng(|rng| rng.happens(0.05)) {
             self.fail_first(&servers[order[0]], &gid(order[0])).await;
         }
         for server in &order {
             self.world.sleep_ms(1, 60).await;
-            let place = servers[*server].prepare(&gid(*server), part(&draft.parts[server]));
-            self.span(number, *server, place, None);
+            let position = servers[*server].prepare(&gid(*server), part(&draft.parts[server]));
+            self.add_span(number, *server, position, None);
         }
         self.world.sleep_ms(1, 60).await;
-        if self.world.is_active(Kind::LateBranch) && !self.all_stand() {
-            // Prepared while slots are made.
+        if self.world.is_active(FaultKind::LateBranch) && !self.all_slots_exist() {
+            // Stay prepared while slots are being created.
             self.world.sleep_ms(100, 4_000).await;
         }
-        if self.world.chance(|chance| chance.happens(0.05)) {
+        if self.world.with_rng(|rng| rng.happens(0.05)) {
             for server in &order {
                 self.world.sleep_ms(1, 60).await;
                 servers[*server].rollback_prepared(&gid(*server));
             }
         } else {
-            if self.world.chance(|chance| chance.happens(0.5)) {
+            if self.world.with_rng(|rng| rng.happens(0.5)) {
                 order.reverse();
             }
-            let between = self.world.is_active(Kind::LateBranch) && !self.all_stand()
-                || self.world.is_active(Kind::StreamsComeAndGo) && self.is_halfway(servers, &order);
-            let dies = between && self.world.chance(|chance| chance.happens(0.3));
+            let creating_slots = self.world.is_active(FaultKind::LateBranch) && !self.all_slots_exist()
+                || self.world.is_active(FaultKind::StreamsComeAndGo) && self.some_slots_missing(servers, &order);
+            let dies = creating_slots && self.world.with_rng(|rng| rng.happens(0.3));
             if dies {
-                // It ends where slots are still to be made, and dies before it ends where they stand.
+                // The manager commits on the servers that have no slot yet, and crashes before committing on the others.
                 order.sort_by_key(|server| servers[*server].state().slot);
             }
             for (nth, server) in order.iter().enumerate() {
                 if nth > 0 && dies && servers[*server].state().slot {
-                    self.world.struck(Kind::ManagerDies);
+                    self.world.count_fault(FaultKind::ManagerDies);
                     self.world.sleep_ms(2_000, 60_000).await;
-                } else if nth > 0 && self.world.strikes(Kind::ManagerDies, 0.1) {
+                } else if nth > 0 && self.world.should_inject(FaultKind::ManagerDies, 0.1) {
                     self.world.sleep_ms(2_000, 30_000).await;
                 }
                 self.world.sleep_ms(1, 60).await;
-                let place = servers[*server].commit_prepared(&gid(*server));
-                self.ended(number, *server, place);
+                let position = servers[*server].commit_prepared(&gid(*server));
+                self.end_span(number, *server, position);
                 if nth == 0 {
-                    self.committed(&draft, HybridTime::MIN);
-                    self.moved(&draft);
+                    self.record_commit(&draft, HybridTime::MIN);
+                    self.record_homes(&draft);
                 }
             }
         }
         self.history().unlock(&draft.locks);
-        self.gids.lock().unwrap().insert(name, Instant::now() + Duration::from_millis(GID_RESTS_MS));
+        self.gids.lock().unwrap().insert(name, Instant::now() + Duration::from_millis(GID_COOLDOWN_MS));
     }
 
-    /// A first attempt under the same gid, which fails and is rolled back.
+    /// Makes a first attempt with the same gid, which fails and is rolled back.
     async fn fail_first(&self, server: &Server, gid: &str) {
         let number = self.history().begin();
         let key = (MARKERS, format!("{number}.failed"));
@@ -184,38 +184,38 @@ impl Workload {
         self.world.sleep_ms(1, 100).await;
     }
 
-    fn gid(&self, number: Number) -> String {
-        if self.world.is_active(Kind::GidReuse) {
+    fn gid(&self, number: TxnNumber) -> String {
+        if self.world.is_active(FaultKind::GidReuse) {
             let now = Instant::now();
             let mut gids = self.gids.lock().unwrap();
-            let rested: Vec<String> =
-                gids.iter().filter(|(_, rests_until)| **rests_until <= now).map(|(gid, _)| gid.clone()).collect();
-            if !rested.is_empty() && self.world.chance(|chance| chance.happens(0.5)) {
-                let gid = self.world.chance(|chance| chance.pick(&rested).clone());
+            let reusable: Vec<String> =
+                gids.iter().filter(|(_, reusable_at)| **reusable_at <= now).map(|(gid, _)| gid.clone()).collect();
+            if !reusable.is_empty() && self.world.with_rng(|rng| rng.happens(0.5)) {
+                let gid = self.world.with_rng(|rng| rng.pick(&reusable).clone());
                 gids.remove(&gid);
-                self.world.struck(Kind::GidReuse);
+                self.world.count_fault(FaultKind::GidReuse);
                 return gid;
             }
         }
         format!("g{number}")
     }
 
-    fn span(&self, number: Number, server: usize, from: u64, to: Option<u64>) {
+    fn add_span(&self, number: TxnNumber, server: usize, from: u64, to: Option<u64>) {
         self.history().txns[number as usize].spans.push(Span { server, from, to });
     }
 
-    fn ended(&self, number: Number, server: usize, place: u64) {
+    fn end_span(&self, number: TxnNumber, server: usize, position: u64) {
         let spans = &mut self.history().txns[number as usize].spans;
-        spans.iter_mut().filter(|span| span.server == server).for_each(|span| span.to = Some(place));
+        spans.iter_mut().filter(|span| span.server == server).for_each(|span| span.to = Some(position));
     }
 
-    fn committed(&self, draft: &Draft, time: HybridTime) {
+    fn record_commit(&self, draft: &Draft, time: HybridTime) {
         self.world.event(("committed", draft.number), || format!("transaction {} is committed", draft.number));
         self.history().commit(draft.number, time, &draft.effects);
     }
 
-    /// Rows that were inserted live where they were inserted.
-    fn moved(&self, draft: &Draft) {
+    /// Records the server that now stores each inserted row.
+    fn record_homes(&self, draft: &Draft) {
         let history = &mut *self.history();
         for (server, changes) in &draft.parts {
             for change in changes {
@@ -229,143 +229,142 @@ impl Workload {
     async fn common_clock(&self, tablets: &[Arc<CdcTablet>], draft: Draft, may_fail: bool) {
         let number = draft.number;
         let id = cdc::id(number);
-        let other = |record| Logged::Other(record);
+        let other = |record| WalEntry::Other(record);
         let carrier = {
             let parts: Vec<usize> = draft.parts.keys().copied().collect();
-            self.world.chance(|chance| match chance.below(4) {
-                0 => chance.below(self.shape.tablets),
-                _ => *chance.pick(&parts),
+            self.world.with_rng(|rng| match rng.below(4) {
+                0 => rng.below(self.spec.tablets),
+                _ => *rng.pick(&parts),
             })
         };
-        // Any of those that it was split into speaks for it.
-        let speaker = || Arc::clone(&tablets[carrier].heirs()[0]);
+        // After a split, a child sends the records in the carrier's place.
+        let sender = || Arc::clone(&tablets[carrier].successors()[0]);
         self.running.lock().unwrap().insert(id.clone());
-        // What the carrier says of it. Where nobody says that it begins, its Commit record may be the first that is heard.
-        let (first, mut said) = (speaker(), Vec::new());
-        if self.world.chance(|chance| chance.happens(0.7)) {
-            said.push(Record::Created { transaction: id.clone() });
-            first.log(other(said[0].clone()));
+        // The records that the carrier sends for the transaction. Without a Created record, the Commit record may be the first to arrive.
+        let (first, mut sent) = (sender(), Vec::new());
+        if self.world.with_rng(|rng| rng.happens(0.7)) {
+            sent.push(Record::Created { transaction: id.clone() });
+            first.log(other(sent[0].clone()));
         }
-        let early = self.world.chance(|chance| chance.happens(0.2));
-        // How many of its writes each stream has carried.
+        let early = self.world.with_rng(|rng| rng.happens(0.2));
+        // The number of the transaction's writes in each stream.
         let mut carried = BTreeMap::<usize, usize>::new();
         for (tablet, changes) in &draft.parts {
             self.world.sleep_ms(1, 30).await;
             let mut here = BTreeMap::<usize, usize>::new();
             for change in changes.iter().flat_map(|change| self.as_written(&tablets[*tablet], change, &draft)) {
-                let holder = tablets[*tablet].holder(&change.key);
-                holder.log(Logged::Write(id.clone(), change));
-                *here.entry(holder.number).or_default() += 1;
+                let owner = tablets[*tablet].owner_of(&change.key);
+                owner.log(WalEntry::Write(id.clone(), change));
+                *here.entry(owner.number).or_default() += 1;
             }
             for (stream, records) in here.iter().filter(|_| early) {
                 tablets[*stream].log(other(self.applying(&id, *records)));
             }
             carried.extend(here);
         }
-        if self.world.chance(|chance| chance.happens(0.1)) {
-            speaker().log(other(Record::Pending { transaction: id.clone() }));
+        if self.world.with_rng(|rng| rng.happens(0.1)) {
+            sender().log(other(Record::Pending { transaction: id.clone() }));
         }
         self.world.sleep_ms(1, 50).await;
-        if may_fail && self.aborts && self.world.chance(|chance| chance.happens(0.08)) {
+        if may_fail && self.aborts && self.world.with_rng(|rng| rng.happens(0.08)) {
             self.running.lock().unwrap().remove(&id);
-            if !self.world.strikes(Kind::LostAbort, 0.7) {
-                speaker().log(other(Record::Aborted { transaction: id, branch: None }));
+            if !self.world.should_inject(FaultKind::LostAbort, 0.7) {
+                sender().log(other(Record::Aborted { transaction: id, branch: None }));
             }
             self.history().unlock(&draft.locks);
             return;
         }
-        let carrier = speaker().number;
-        let involved = carried.keys().chain([&carrier]).flat_map(|stream| tablets[*stream].heirs());
+        let carrier = sender().number;
+        let involved = carried.keys().chain([&carrier]).flat_map(|stream| tablets[*stream].successors());
         let time = self.commit_time(&involved.collect::<Vec<_>>());
-        self.committed(&draft, time);
+        self.record_commit(&draft, time);
         self.history().unlock(&draft.locks);
-        let counted = self.world.chance(|chance| chance.happens(0.7));
+        let counted = self.world.with_rng(|rng| rng.happens(0.7));
         let involved = cdc::involved(&carried, counted);
         let commit = Record::Commit { transaction: id.clone(), branch: None, time, involved };
-        // Whoever still owes a record, in any order.
-        let mut owed: Vec<(usize, Record)> = vec![(carrier, commit)];
+        // The records that remain to be written, in any order.
+        let mut pending: Vec<(usize, Record)> = vec![(carrier, commit)];
         if !early {
-            owed.extend(carried.iter().map(|(stream, records)| (*stream, self.applying(&id, *records))));
+            pending.extend(carried.iter().map(|(stream, records)| (*stream, self.applying(&id, *records))));
         }
-        while !owed.is_empty() {
-            let next = self.world.chance(|chance| chance.below(owed.len()));
-            let (stream, record) = owed.swap_remove(next);
+        while !pending.is_empty() {
+            let next = self.world.with_rng(|rng| rng.below(pending.len()));
+            let (stream, record) = pending.swap_remove(next);
             self.world.sleep_ms(1, 40).await;
-            let heirs = tablets[stream].heirs();
-            match (&heirs[..], &record) {
-                // All of those that it was split into meanwhile have to have carried what they will.
+            let successors = tablets[stream].successors();
+            match (&successors[..], &record) {
+                // If the tablet was split in the meantime, both children must send an Applying record.
                 ([_, _], Record::Applying { .. }) => {
-                    heirs.iter().for_each(|heir| heir.log(other(self.applying(&id, 0))));
+                    successors.iter().for_each(|successor| successor.log(other(self.applying(&id, 0))));
                 }
-                _ => heirs[0].log(other(record.clone())),
+                _ => successors[0].log(other(record.clone())),
             }
             if stream == carrier {
-                said.push(record.clone());
+                sent.push(record.clone());
             }
-            if self.world.strikes(Kind::Repeated, 0.3) {
+            if self.world.should_inject(FaultKind::Repeated, 0.3) {
                 self.world.sleep_ms(1, 3_000).await;
-                // Nobody repeats what another one said.
-                tablets[stream].heirs().iter().filter(|heir| heir.number == stream).for_each(|heir| {
+                // A child does not repeat its parent's records.
+                tablets[stream].successors().iter().filter(|successor| successor.number == stream).for_each(|heir| {
                     heir.log(other(record.clone()));
                 });
             }
-            let owes = |heir: &Arc<CdcTablet>| {
-                owed.iter().any(|(other, _)| tablets[*other].heirs().iter().any(|other| other.number == heir.number))
+            let has_pending = |successor: &Arc<CdcTablet>| {
+                pending.iter().any(|(other, _)| tablets[*other].successors().iter().any(|other| other.number == successor.number))
             };
-            for heir in tablets[stream].heirs().iter().filter(|heir| !owes(heir)) {
-                heir.state().owed.remove(&time);
+            for successor in tablets[stream].successors().iter().filter(|heir| !has_pending(heir)) {
+                successor.state().pending_commits.remove(&time);
             }
         }
         for tablet in tablets {
-            tablet.state().owed.remove(&time);
+            tablet.state().pending_commits.remove(&time);
         }
         self.running.lock().unwrap().remove(&id);
-        if self.world.strikes(Kind::Repeated, 0.1) {
-            // All of it again, perhaps once it is forgotten.
+        if self.world.should_inject(FaultKind::Repeated, 0.1) {
+            // Repeat all records, possibly after the transaction was garbage-collected.
             self.world.sleep_ms(1, 60_000).await;
-            if speaker().number == first.number {
-                said.into_iter().for_each(|record| first.log(other(record)));
+            if sender().number == first.number {
+                sent.into_iter().for_each(|record| first.log(other(record)));
             }
         }
     }
 
-    /// A change as a tablet says it. One that was split does not know whose rows are its own: what it empties is said row by row.
+    /// Returns a change as a tablet writes it. A split tablet does not know which rows are its own, so it writes a truncation as deletes.
     fn as_written(&self, tablet: &Arc<CdcTablet>, change: &Change, draft: &Draft) -> Vec<Change> {
-        if !matches!(change.op, Op::Truncate) || tablet.heirs().len() == 1 {
+        if !matches!(change.op, Op::Truncate) || tablet.successors().len() == 1 {
             return vec![change.clone()];
         }
         let is_here =
-            |key: &&RowKey| key.0 == change.key.0 && (self.shape.home)(key, self.shape.tablets) == tablet.number;
-        let gone = draft.effects.iter().filter(|(_, value)| value.is_none()).map(|(key, _)| key).filter(is_here);
-        gone.map(|key| Change { key: key.clone(), op: Op::Delete }).collect()
+            |key: &&RowKey| key.0 == change.key.0 && (self.spec.home)(key, self.spec.tablets) == tablet.number;
+        let deleted = draft.effects.iter().filter(|(_, value)| value.is_none()).map(|(key, _)| key).filter(is_here);
+        deleted.map(|key| Change { key: key.clone(), op: Op::Delete }).collect()
     }
 
     fn applying(&self, id: &SourceTransactionId, records: usize) -> Record {
-        let records = self.world.chance(|chance| chance.happens(0.8)).then_some(records as u64);
+        let records = self.world.with_rng(|rng| rng.happens(0.8)).then_some(records as u64);
         Record::Applying { transaction: id.clone(), records, prepared_at: None, label: None }
     }
 
-    /// A commit time above what any involved tablet has promised, and above that of everyone whose keys it overwrote; they
-    /// all owe their streams something of it from now on.
+    /// Returns a commit time that is above the safe time of every involved tablet and above all earlier commit times. Registers it as pending on those tablets.
     fn commit_time(&self, involved: &[Arc<CdcTablet>]) -> HybridTime {
-        let ahead = self.world.chance(|chance| chance.skewed(1, 200_000));
+        let ahead = self.world.with_rng(|rng| rng.skewed(1, 200_000));
         let now = HybridTime::from_micros(self.world.now().micros() + ahead);
         let mut last = self.clock.lock().unwrap();
         let promised = involved.iter().map(|tablet| tablet.state().promised).max().unwrap_or(now);
         let time = now.max(promised.next()).max(last.next());
         *last = time;
         for tablet in involved {
-            tablet.state().owed.insert(time);
+            tablet.state().pending_commits.insert(time);
         }
         time
     }
 
-    /// The tablets of a common clock say how far they are, again and again.
-    pub async fn promise(self) {
+    /// Periodically advances the safe time of the tablets of a source with a common clock.
+    pub async fn advance_safe_times(self) {
         let Database::Tablets(tablets) = &self.database else { return };
         loop {
             for tablet in tablets {
-                tablet.promise(self.world.now());
+                tablet.advance_safe_time(self.world.now());
             }
             self.world.sleep_ms(50, 1_000).await;
         }

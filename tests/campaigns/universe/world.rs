@@ -1,8 +1,8 @@
-//! What everything in a simulated universe shares: time, chance, faults, and the trace of what happened.
+//! The state that all parts of a simulated universe share: time, randomness, faults, and the event trace.
 
-use super::Ask;
-use super::chance::Chance;
-use super::faults::{Faults, Kind, WINDOW_MS};
+use super::RunConfig;
+use super::chance::SimRng;
+use super::faults::{Faults, FaultKind, WINDOW_MS};
 use rustc_hash::FxHasher;
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{Hash, Hasher};
@@ -15,18 +15,18 @@ use untorn::record::HybridTime;
 
 /// The wall clock at the start of every run, in microseconds.
 const EPOCH_MICROS: u64 = 1_700_000_000_000_000;
-/// Lines of the trace that are kept, where somebody wants to read it.
+/// The number of trace lines that are retained when tracing is on.
 const TRACE_LINES: usize = 1 << 20;
 
-/// Events of one moment that no run needs: the process would use up its processor for nothing.
-const EVENTS_AT_ONCE: u64 = 20_000;
+/// The number of events at one instant that indicates a busy loop.
+const BUSY_LOOP_EVENTS: u64 = 20_000;
 
-/// One run's world. Clones are the same world.
+/// The shared state of one run. Clones refer to the same state.
 #[derive(Clone)]
 pub struct World {
     inner: Arc<Mutex<Inner>>,
-    first_broken: Arc<Notify>,
-    turned: Arc<Notify>,
+    violation_found: Arc<Notify>,
+    visibility_changed: Arc<Notify>,
     started: Instant,
     /// See [`super::plan::Plan::clock_micros`].
     clock_micros: Arc<AtomicU64>,
@@ -34,42 +34,42 @@ pub struct World {
 }
 
 struct Inner {
-    chance: Chance,
+    rng: SimRng,
     faults: Faults,
     hash: u64,
     events: u64,
-    /// When the last one was, and how many were then.
+    /// The time of the last event, and the number of events at that instant.
     now: u64,
     at_once: u64,
     lines: VecDeque<String>,
-    broken: Vec<String>,
+    violations: Vec<String>,
     reached: BTreeMap<&'static str, u64>,
 }
 
 impl World {
-    /// The world of a seed.
-    pub fn new(ask: &Ask) -> Self {
-        let mut chance = Chance::of(ask.seed);
-        let drawn = Faults::draw(&mut chance, ask.with);
-        let faults = ask.only.map_or(drawn, Faults::always);
+    /// Creates the world for a run.
+    pub fn new(config: &RunConfig) -> Self {
+        let mut rng = SimRng::new(config.seed);
+        let drawn = Faults::draw(&mut rng, config.extra_faults);
+        let faults = config.only_faults.map_or(drawn, Faults::always);
         let inner = Inner {
-            chance,
+            rng,
             faults,
             hash: 0,
             events: 0,
             now: 0,
             at_once: 0,
             lines: VecDeque::new(),
-            broken: Vec::new(),
+            violations: Vec::new(),
             reached: BTreeMap::new(),
         };
         Self {
             inner: Arc::new(Mutex::new(inner)),
-            first_broken: Arc::default(),
-            turned: Arc::default(),
+            violation_found: Arc::default(),
+            visibility_changed: Arc::default(),
             started: Instant::now(),
             clock_micros: Arc::new(AtomicU64::new(1)),
-            tracing: ask.tracing,
+            tracing: config.tracing,
         }
     }
 
@@ -82,126 +82,126 @@ impl World {
         u64::try_from(self.started.elapsed().as_micros()).unwrap()
     }
 
-    /// The true time, as clocks show it.
+    /// The true time, rounded down to the clock resolution.
     pub fn now(&self) -> HybridTime {
         HybridTime::from_micros(EPOCH_MICROS + self.elapsed_micros() / self.clock_micros() * self.clock_micros())
     }
 
-    /// What clocks round to.
+    /// The clock resolution.
     pub fn clock_micros(&self) -> u64 {
         self.clock_micros.load(Ordering::Relaxed)
     }
 
-    /// Clocks round to this from here on.
-    pub fn round_clocks(&self, micros: u64) {
+    /// Sets the clock resolution.
+    pub fn set_clock_micros(&self, micros: u64) {
         self.clock_micros.store(micros, Ordering::Relaxed);
     }
 
-    /// Asks chance.
-    pub fn chance<T>(&self, ask: impl FnOnce(&mut Chance) -> T) -> T {
-        ask(&mut self.inner().chance)
+    /// Calls `draw` with the run's random number generator.
+    pub fn with_rng<T>(&self, draw: impl FnOnce(&mut SimRng) -> T) -> T {
+        draw(&mut self.inner().rng)
     }
 
-    /// Whether this fault happens now, where its kind fires and `probability` says so; counts it.
-    pub fn strikes(&self, kind: Kind, probability: f64) -> bool {
+    /// Decides whether to inject a fault now, with `probability` if its kind is firing, and counts it if so.
+    pub fn should_inject(&self, kind: FaultKind, probability: f64) -> bool {
         let window = self.elapsed_micros() / 1000 / WINDOW_MS;
-        let Inner { chance, faults, .. } = &mut *self.inner();
-        faults.enter_window(window, chance);
-        let strikes = faults.fires(kind) && chance.happens(probability);
-        if strikes {
+        let Inner { rng, faults, .. } = &mut *self.inner();
+        faults.enter_window(window, rng);
+        let inject = faults.fires(kind) && rng.happens(probability);
+        if inject {
             faults.count(kind);
         }
-        strikes
+        inject
     }
 
     /// Whether the kind is active in this run.
-    pub fn is_active(&self, kind: Kind) -> bool {
+    pub fn is_active(&self, kind: FaultKind) -> bool {
         self.inner().faults.is_active(kind)
     }
 
-    /// Counts a fault that happened.
-    pub fn struck(&self, kind: Kind) {
+    /// Counts a fault that the caller injected.
+    pub fn count_fault(&self, kind: FaultKind) {
         self.inner().faults.count(kind);
     }
 
-    /// From here on nothing goes wrong.
+    /// Stops injecting faults.
     pub fn heal(&self) {
         self.inner().faults.heal();
     }
 
-    /// How often each fault happened.
-    pub fn fault_counts(&self) -> BTreeMap<Kind, u64> {
+    /// How often each fault was injected.
+    pub fn fault_counts(&self) -> BTreeMap<FaultKind, u64> {
         self.inner().faults.counts().clone()
     }
 
-    /// A wait of between so many milliseconds.
+    /// Sleeps for a random time from `first` to `last` milliseconds.
     pub async fn sleep_ms(&self, first: u64, last: u64) {
-        let millis = self.chance(|chance| chance.skewed(first, last));
+        let millis = self.with_rng(|rng| rng.skewed(first, last));
         tokio::time::sleep(Duration::from_millis(millis)).await;
     }
 
-    /// Notes an event: it goes into the trace's hash, and its text into the trace when somebody wants to read it.
-    pub fn event(&self, what: impl Hash, text: impl FnOnce() -> String) {
+    /// Records an event: `key` goes into the trace's hash, and the text into the trace if tracing is on.
+    pub fn event(&self, key: impl Hash, text: impl FnOnce() -> String) {
         let at = self.elapsed_micros();
         let mut inner = self.inner();
         let mut hasher = FxHasher::default();
-        (inner.hash, at, what).hash(&mut hasher);
+        (inner.hash, at, key).hash(&mut hasher);
         inner.hash = hasher.finish();
         inner.events += 1;
         inner.at_once = if inner.now == at { inner.at_once + 1 } else { 0 };
         inner.now = at;
-        let stands_still = inner.at_once == EVENTS_AT_ONCE;
-        // What follows the first failure explains nothing.
-        if self.tracing && inner.broken.is_empty() {
+        let is_busy_loop = inner.at_once == BUSY_LOOP_EVENTS;
+        // Events after the first violation do not help to explain it.
+        if self.tracing && inner.violations.is_empty() {
             if inner.lines.len() == TRACE_LINES {
                 inner.lines.pop_front();
             }
             inner.lines.push_back(format!("{:>10.3} {}", at as f64 / 1e6, text()));
         }
         drop(inner);
-        if stands_still {
-            self.broken(format!("{EVENTS_AT_ONCE} events at one moment: somebody asks again without waiting"));
+        if is_busy_loop {
+            self.report_violation(format!("{BUSY_LOOP_EVENTS} events at one moment: somebody asks again without waiting"));
         }
     }
 
-    /// A state that a campaign must have met at least once.
-    pub fn reached(&self, what: &'static str) {
-        *self.inner().reached.entry(what).or_default() += 1;
+    /// Counts a notable state, which a campaign must reach at least once.
+    pub fn reached(&self, state: &'static str) {
+        *self.inner().reached.entry(state).or_default() += 1;
     }
 
-    /// What was reached, and how often.
+    /// How often each notable state was reached.
     pub fn all_reached(&self) -> BTreeMap<&'static str, u64> {
         self.inner().reached.clone()
     }
 
-    /// Something that must hold does not.
-    pub fn broken(&self, what: String) {
-        self.event((), || format!("BROKEN {what}"));
-        self.inner().broken.push(what);
-        self.first_broken.notify_one();
+    /// Reports an invariant violation.
+    pub fn report_violation(&self, message: String) {
+        self.event((), || format!("BROKEN {message}"));
+        self.inner().violations.push(message);
+        self.violation_found.notify_one();
     }
 
-    /// Waits until something does not hold: what happens after it explains nothing.
-    pub async fn is_broken(&self) {
-        self.first_broken.notified().await;
+    /// Waits for the first violation, after which the run is of no interest.
+    pub async fn wait_for_violation(&self) {
+        self.violation_found.notified().await;
     }
 
-    /// What readers see of a table has just changed.
-    pub fn switches(&self) {
-        self.turned.notify_one();
+    /// Signals that the visibility of a table part has just changed.
+    pub fn notify_visibility_change(&self) {
+        self.visibility_changed.notify_one();
     }
 
-    /// Waits until it does: the moments after are where a part may be seen too early, or too late.
-    pub async fn has_switched(&self) {
-        self.turned.notified().await;
+    /// Waits for a visibility change. Right after one is when a part could be visible too early or too late.
+    pub async fn wait_for_visibility_change(&self) {
+        self.visibility_changed.notified().await;
     }
 
-    /// What did not hold.
-    pub fn all_broken(&self) -> Vec<String> {
-        self.inner().broken.clone()
+    /// The violations reported so far.
+    pub fn violations(&self) -> Vec<String> {
+        self.inner().violations.clone()
     }
 
-    /// The hash of everything that happened, and how many events that were.
+    /// The hash of all events, and their number.
     pub fn hash(&self) -> (u64, u64) {
         let inner = self.inner();
         (inner.hash, inner.events)

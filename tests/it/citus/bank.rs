@@ -1,10 +1,10 @@
-//! What the tests ask of a daemon.
+//! Checks on a daemon that the Citus tests share.
 
 use super::cluster::IDS;
 use crate::support::daemon::Daemon;
 use std::process::Output;
 
-/// How often untorn is killed under load.
+/// Returns how many times untorn is killed under load (`UNTORN_KILLS`).
 pub fn kills() -> usize {
     std::env::var("UNTORN_KILLS").map_or(1, |kills| kills.parse().unwrap())
 }
@@ -13,20 +13,20 @@ pub fn replica_at(url: &str) -> String {
     format!("[replica]\nkind = 'postgres'\nmissing_tables = 'create'\n[[replica.servers]]\nname = 'r'\nurl = '{url}'\n")
 }
 
-/// Fails unless these are the balances of all accounts, with all the money.
-pub fn assert_whole<'a>(balances: impl Iterator<Item = &'a str>) {
+/// Asserts that there is one balance per account and that they add up to the initial total.
+pub fn assert_balanced<'a>(balances: impl Iterator<Item = &'a str>) {
     let balances: Vec<i64> = balances.map(|balance| balance.parse().unwrap()).collect();
     assert_eq!((balances.len(), balances.iter().sum()), (IDS, 100 * IDS as i64), "a torn read: {balances:?}");
 }
 
-/// Scans and sums a table; `None` while that is refused.
-pub fn summed(daemon: &Daemon, table: &str) -> Option<String> {
+/// Scans a table and checks its total. Returns `None` while the scan is refused.
+pub fn balanced_rows(daemon: &Daemon, table: &str) -> Option<String> {
     let rows = daemon.scan(&format!("public.{table}"), "latest", "csv").ok()?;
-    assert_whole(rows.lines().map(|row| row.split(',').nth(1).unwrap()));
+    assert_balanced(rows.lines().map(|row| row.split(',').nth(1).unwrap()));
     Some(rows)
 }
 
-/// Reads until the rows have changed several times; how many reads were answered.
+/// Reads until the rows have changed ten times, and returns the number of successful reads.
 pub async fn watch(daemon: &Daemon, read: impl Fn() -> Option<String>) -> usize {
     let reads = std::sync::Mutex::new(Vec::new());
     let has_changed = || {
@@ -38,18 +38,18 @@ pub async fn watch(daemon: &Daemon, read: impl Fn() -> Option<String>) -> usize 
 }
 
 pub async fn until_verified(daemon: &Daemon) {
-    daemon.until("verify finds all equal", || daemon.ask(&["verify"]).status.success().then_some(())).await;
+    daemon.until("verify finds all equal", || daemon.admin_command(&["verify"]).status.success().then_some(())).await;
 }
 
-pub async fn until_says(daemon: &Daemon, words: &str) {
-    daemon.until(words, || text(&daemon.ask(&["status"])).contains(words).then_some(())).await;
+pub async fn until_status_contains(daemon: &Daemon, needle: &str) {
+    daemon.until(needle, || text(&daemon.admin_command(&["status"])).contains(needle).then_some(())).await;
 }
 
-/// What `untorn check --connect` says, if it finds faults.
-pub fn faults(daemon: &Daemon) -> String {
-    Some(daemon.configured(&["check", "--connect"]))
-        .filter(|said| !said.status.success())
-        .map_or_else(String::new, |said| text(&said))
+/// Returns the output of `untorn check --connect` if it finds errors, and an empty string otherwise.
+pub fn check_errors(daemon: &Daemon) -> String {
+    Some(daemon.config_command(&["check", "--connect"]))
+        .filter(|output| !output.status.success())
+        .map_or_else(String::new, |output| text(&output))
 }
 
 fn text(output: &Output) -> String {

@@ -1,4 +1,4 @@
-//! Three nodes, of which the first is the coordinator: of real Citus, or imitated. A node's number is its group.
+//! A real or imitated Citus cluster of three nodes. The first is the coordinator. A node's index is its group ID.
 
 use crate::support::postgres::{Postgres, execute};
 use futures::future::join_all;
@@ -8,13 +8,13 @@ use tokio::sync::RwLock;
 use tokio_postgres::Client;
 
 pub const NODES: usize = 3;
-/// Ids are below this.
+/// The number of rows in a table. Their IDs are less than this.
 pub const IDS: usize = 60;
 const SHARDS: usize = 6;
 
-/// An imitated shard, and the nodes that hold it.
+/// An imitated shard and the nodes on which it is placed.
 struct Shard {
-    number: usize,
+    shard_id: usize,
     nodes: Vec<usize>,
 }
 
@@ -26,7 +26,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts it, with a role `untorn` that is no superuser.
+    /// Starts the cluster, with a role `untorn` that is not a superuser.
     pub async fn start() -> Self {
         let real = std::env::var_os("UNTORN_CITUS");
         let citus = [
@@ -72,12 +72,12 @@ impl Cluster {
         join_all(self.nodes.iter().map(|node| node.execute(sql))).await;
     }
 
-    /// Runs what Citus passes on to all nodes.
+    /// Runs a statement that Citus propagates to all nodes.
     pub async fn ddl(&self, sql: &str) {
         if self.is_real { drop(self.nodes[0].execute(sql).await) } else { self.everywhere(sql).await }
     }
 
-    /// Creates a table with every id and 100 as its `balance`, spread over the workers or as a reference table.
+    /// Creates a distributed or reference table with a row for every ID, each with a `balance` of 100.
     pub async fn create(&self, table: &str, is_reference: bool) {
         let create = |name: &str| format!("CREATE TABLE {name} (id int PRIMARY KEY, balance int);");
         let filled = |name: &str, first, last| {
@@ -93,22 +93,22 @@ impl Cluster {
         let mut all = self.shards.write().await;
         let mut catalog =
             format!("{} INSERT INTO pg_dist_partition VALUES ('{table}', '{method}', 'id');", create(table));
-        let (mut parts, first_number) = (Vec::new(), 102_008 + all.len() * SHARDS);
+        let (mut parts, first_shard_id) = (Vec::new(), 102_008 + all.len() * SHARDS);
         for nth in 0..count {
-            let (number, first, last) = (first_number + nth, nth * IDS / count, (nth + 1) * IDS / count - 1);
+            let (shard_id, first, last) = (first_shard_id + nth, nth * IDS / count, (nth + 1) * IDS / count - 1);
             let nodes = if is_reference { (0..NODES).collect() } else { vec![1 + nth % 2] };
             catalog += &format!(
-                "INSERT INTO pg_dist_shard VALUES ('{table}', {number}, {first}, {last});
-                 INSERT INTO pg_dist_placement SELECT {number}, unnest(ARRAY{nodes:?});"
+                "INSERT INTO pg_dist_shard VALUES ('{table}', {shard_id}, {first}, {last});
+                 INSERT INTO pg_dist_placement SELECT {shard_id}, unnest(ARRAY{nodes:?});"
             );
-            parts.extend(nodes.iter().map(|node| (*node, filled(&format!("{table}_{number}"), first, last))));
-            all.entry(table.to_owned()).or_default().push(Shard { number, nodes });
+            parts.extend(nodes.iter().map(|node| (*node, filled(&format!("{table}_{shard_id}"), first, last))));
+            all.entry(table.to_owned()).or_default().push(Shard { shard_id, nodes });
         }
         parts.extend((0..NODES).map(|node| (node, catalog.clone())));
         self.commit(&self.sessions().await, 0, &parts).await;
     }
 
-    /// One transaction that begins at a node. Each statement is about one id of a table, or all, and has `{}` for the table.
+    /// Runs one transaction that starts at node `at`. Each statement affects one ID of a table, or all of them, and has `{}` in place of the table name.
     pub async fn write(&self, sessions: &[Client], at: usize, statements: &[(&str, Option<usize>, String)]) {
         if self.is_real {
             let all: Vec<_> = statements.iter().map(|(table, _, sql)| sql.replace("{}", table)).collect();
@@ -117,14 +117,14 @@ impl Cluster {
         let (all, mut parts) = (self.shards.read().await, Vec::new());
         for (table, id, sql) in statements {
             let shards = &all[*table];
-            for Shard { number, nodes } in id.map_or(&shards[..], |id| &shards[id * shards.len() / IDS..][..1]) {
+            for Shard { shard_id: number, nodes } in id.map_or(&shards[..], |id| &shards[id * shards.len() / IDS..][..1]) {
                 parts.extend(nodes.iter().map(|node| (*node, sql.replace("{}", &format!("{table}_{number}")))));
             }
         }
         self.commit(sessions, at, &parts).await;
     }
 
-    /// Commits as Citus does: the others prepare, the first node commits with their gids, the others commit.
+    /// Commits as Citus does: the other nodes prepare, the initiating node commits a record of their gids, and then the others commit.
     async fn commit(&self, sessions: &[Client], at: usize, parts: &[(usize, String)]) {
         let number = self.transactions.fetch_add(1, Ordering::Relaxed);
         let mut gids = BTreeMap::new();
@@ -143,7 +143,7 @@ impl Cluster {
         }
     }
 
-    /// The number of a table's first shard at a node.
+    /// Returns the ID of a table's first shard on a node.
     pub async fn shard_at(&self, table: &str, node: usize) -> String {
         let first = format!(
             "SELECT min(shardid) FROM pg_dist_shard JOIN pg_dist_placement USING (shardid)
@@ -152,23 +152,23 @@ impl Cluster {
         self.nodes[0].execute(&first).await.concat()
     }
 
-    /// Moves that shard. Its rows stay behind for a while, as they do with Citus.
+    /// Moves a table's first shard on node `from` to node `to`. The old rows remain for a while, as they do with Citus.
     pub async fn move_shard(&self, table: &str, from: usize, to: usize) {
-        let number = self.shard_at(table, from).await;
+        let shard_id = self.shard_at(table, from).await;
         if self.is_real {
             let [from, to] = [from, to].map(|node| format!("'127.0.0.1', {}", self.nodes[node].port()));
             self.ddl(&format!("SELECT citus_set_node_property({to}, 'shouldhaveshards', true)")).await;
-            return self.ddl(&format!("SELECT citus_move_shard_placement({number}, {from}, {to})")).await;
+            return self.ddl(&format!("SELECT citus_move_shard_placement({shard_id}, {from}, {to})")).await;
         }
-        let (mut all, name) = (self.shards.write().await, format!("{table}_{number}"));
+        let (mut all, name) = (self.shards.write().await, format!("{table}_{shard_id}"));
         let rows = self.nodes[from].execute(&format!("SELECT t FROM {name} t")).await.join(",");
         let copy = format!(
             "DROP TABLE IF EXISTS {name}; CREATE TABLE {name} (LIKE {table}); INSERT INTO {name} VALUES {rows};
              ALTER TABLE {name} ADD PRIMARY KEY (id)"
         );
         self.nodes[to].execute(&copy).await;
-        let placed = |node| (node, format!("UPDATE pg_dist_placement SET groupid = {to} WHERE shardid = {number}"));
+        let placed = |node| (node, format!("UPDATE pg_dist_placement SET groupid = {to} WHERE shardid = {shard_id}"));
         self.commit(&self.sessions().await, 0, &Vec::from_iter((0..NODES).map(placed))).await;
-        all.values_mut().flatten().find(|shard| shard.number.to_string() == number).unwrap().nodes = vec![to];
+        all.values_mut().flatten().find(|shard| shard.shard_id.to_string() == shard_id).unwrap().nodes = vec![to];
     }
 }

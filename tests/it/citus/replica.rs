@@ -1,7 +1,6 @@
-//! Citus as the replica. The imitation keeps all rows at its coordinator: it shows that the statements and locks for Citus work,
-//! and only a real cluster that Citus takes them.
+//! Citus as the replica. The imitation stores all rows on its coordinator, so it only shows that the statements and locks for Citus work. Only a real cluster shows that Citus accepts them.
 
-use super::bank::{assert_whole, faults, kills, replica_at, summed, until_says, until_verified, watch};
+use super::bank::{assert_balanced, check_errors, kills, replica_at, balanced_rows, until_status_contains, until_verified, watch};
 use super::cluster::{Cluster, IDS};
 use crate::support::daemon::{Daemon, source_of};
 use crate::support::postgres::{Postgres, execute};
@@ -13,7 +12,7 @@ const TABLES: [&str; 3] = [
     "CREATE TABLE events (id int, note text)",
 ];
 
-/// Money moves, and an account gets another key, mostly of another shard. Its large value is not sent.
+/// A transfer that also changes an account's key, usually to one of another shard. The account's TOASTed value is not sent.
 const TRANSFER: &str = "UPDATE accounts SET balance = balance - 7, opened = now() WHERE id = (SELECT id FROM accounts ORDER BY random() LIMIT 1);
      UPDATE accounts SET balance = balance + 7, id = (SELECT max(id) + 1 FROM accounts) WHERE id = (SELECT min(id) FROM accounts)";
 
@@ -32,16 +31,16 @@ async fn replicating() -> (Postgres, Cluster, Daemon) {
         false => "INSERT INTO pg_dist_partition VALUES ('kinds'), ('accounts'), ('events')",
     };
     let cascade = "ALTER TABLE accounts ADD FOREIGN KEY (kind) REFERENCES kinds ON DELETE CASCADE";
-    let rights = [
+    let privileges = [
         "CREATE SCHEMA untorn AUTHORIZATION untorn",
         "GRANT SELECT, INSERT, UPDATE, DELETE ON kinds, accounts, events TO untorn",
     ];
-    for sql in TABLES.iter().chain(&[distribute, cascade]).chain(&rights) {
+    for sql in TABLES.iter().chain(&[distribute, cascade]).chain(&privileges) {
         cluster.nodes[0].execute(sql).await;
     }
     cluster.everywhere("GRANT SET ON PARAMETER session_replication_role TO untorn").await;
     let mut daemon = Daemon::new(&(source_of(std::slice::from_ref(&source)) + &replica_at(&cluster.url(0))));
-    assert_eq!(faults(&daemon), "");
+    assert_eq!(check_errors(&daemon), "");
     daemon.start();
     daemon.until_ready().await;
     (source, cluster, daemon)
@@ -65,8 +64,8 @@ async fn keys_move_between_shards_and_readers_who_share_the_lock_see_one_cut() {
         daemon.start();
         let read = || {
             let balances = tokio::task::block_in_place(|| futures::executor::block_on(execute(&reader, locked)));
-            assert_whole(balances.iter().map(String::as_str));
-            summed(&daemon, "accounts")
+            assert_balanced(balances.iter().map(String::as_str));
+            balanced_rows(&daemon, "accounts")
         };
         reads += watch(&daemon, read).await;
     }
@@ -85,11 +84,11 @@ async fn keys_move_between_shards_and_readers_who_share_the_lock_see_one_cut() {
     println!("{} kills, {reads} scans and as many queries, none torn", kills());
 
     source.execute("DELETE FROM events").await;
-    until_says(&daemon, "Citus cannot update or delete one of the equal rows").await;
+    until_status_contains(&daemon, "Citus cannot update or delete one of the equal rows").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_is_written_while_a_worker_has_not_ended_its_part() {
+async fn nothing_is_written_while_a_worker_has_not_finished_its_branch() {
     let (source, cluster, mut daemon) = replicating().await;
     daemon.kill();
     if cluster.is_real {
@@ -100,7 +99,7 @@ async fn nothing_is_written_while_a_worker_has_not_ended_its_part() {
     worker.execute("SET ROLE untorn; BEGIN; PREPARE TRANSACTION 'citus_0_1_1_1'").await;
     source.execute("DELETE FROM accounts").await;
     daemon.start();
-    until_says(&daemon, "has not ended citus_0_1_1_1").await;
+    until_status_contains(&daemon, "has not ended citus_0_1_1_1").await;
     assert_eq!(cluster.nodes[0].execute("SELECT id FROM accounts").await.len(), IDS);
     worker.execute("COMMIT PREPARED 'citus_0_1_1_1'").await;
     until_verified(&daemon).await;

@@ -1,6 +1,6 @@
 //! Citus as the source.
 
-use super::bank::{assert_whole, faults, kills, replica_at, summed, until_says, until_verified, watch};
+use super::bank::{assert_balanced, check_errors, kills, replica_at, balanced_rows, until_status_contains, until_verified, watch};
 use super::cluster::{Cluster, IDS, NODES};
 use crate::support::daemon::{Daemon, source_tablet};
 use crate::support::postgres::{Postgres, execute};
@@ -24,7 +24,7 @@ fn source(cluster: &Cluster, nodes: &[usize], more: &str) -> String {
     format!("[source]\nkind = 'postgres'\n{more}\n{}", servers.collect::<String>())
 }
 
-/// Makes transfers at one node until told to stop; how many.
+/// Runs transfers from one node until `stop` is set, and returns their count.
 async fn transfer(cluster: Arc<Cluster>, at: usize, stop: Arc<AtomicBool>) -> usize {
     let (sessions, mut rng, mut count) = (cluster.sessions().await, SmallRng::seed_from_u64(at as u64), 0);
     while !stop.load(Ordering::Relaxed) {
@@ -32,7 +32,7 @@ async fn transfer(cluster: Arc<Cluster>, at: usize, stop: Arc<AtomicBool>) -> us
         let add = |id, amount: i32| {
             (table, Some(id), format!("UPDATE {{}} SET balance = balance + {amount} WHERE id = {id}"))
         };
-        // The lower id first, so that none waits in a circle.
+        // Update the lower ID first, to avoid deadlocks.
         let (from, amount) = (rng.random_range(0..IDS - 1), rng.random_range(1..50));
         cluster.write(&sessions, at, &[add(from, -amount), add(rng.random_range(from + 1..IDS), amount)]).await;
         count += 1;
@@ -41,9 +41,9 @@ async fn transfer(cluster: Arc<Cluster>, at: usize, stop: Arc<AtomicBool>) -> us
     count
 }
 
-/// Transfers from every node, while untorn is killed and shards move; `read` sums what it sees.
-async fn stays_whole(cluster: &Arc<Cluster>, daemon: &mut Daemon, read: impl Fn(&Daemon) -> Option<String>) {
-    assert_eq!(faults(daemon), "");
+/// Runs transfers from every node while untorn is killed and shards move. `read` checks the total of what it reads.
+async fn assert_stays_atomic(cluster: &Arc<Cluster>, daemon: &mut Daemon, read: impl Fn(&Daemon) -> Option<String>) {
+    assert_eq!(check_errors(daemon), "");
     let stop = Arc::new(AtomicBool::new(false));
     let writers = Vec::from_iter((0..NODES).map(|at| tokio::spawn(transfer(cluster.clone(), at, stop.clone()))));
     daemon.start();
@@ -52,7 +52,7 @@ async fn stays_whole(cluster: &Arc<Cluster>, daemon: &mut Daemon, read: impl Fn(
     for round in 0..kills() {
         daemon.kill();
         if round % 4 == 3 {
-            // The placement is as before, and yet another stream has changes of the shard.
+            // The placement ends up unchanged, but another stream now carries changes of the shard.
             cluster.move_shard("accounts", 0, 2).await;
             cluster.move_shard("accounts", 2, 0).await;
         }
@@ -71,21 +71,21 @@ async fn stays_whole(cluster: &Arc<Cluster>, daemon: &mut Daemon, read: impl Fn(
     stop.store(true, Ordering::Relaxed);
     let transfers: usize = futures::future::try_join_all(writers).await.unwrap().iter().sum();
     until_verified(daemon).await;
-    assert!(summed(daemon, "branches").is_some());
+    assert!(balanced_rows(daemon, "branches").is_some());
     println!("{transfers} transfers, {} kills, {reads} reads, none torn", kills());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn transfers_from_every_node_are_whole_while_shards_move() {
+async fn transfers_from_every_node_are_atomic_while_shards_move() {
     let cluster = bank("ALL TABLES").await;
     let mut daemon =
         Daemon::new(&(source(&cluster, &[0, 1, 2], "") + "[replica]\nkind = 'embedded'\nrelease = 'atomic'\n"));
     cluster.ddl("ALTER ROLE untorn SET citus.enable_change_data_capture = on").await;
-    assert!(faults(&daemon).contains("SET ON PARAMETER dynamic_library_path"));
+    assert!(check_errors(&daemon).contains("SET ON PARAMETER dynamic_library_path"));
     cluster.everywhere("GRANT SET ON PARAMETER dynamic_library_path TO untorn").await;
-    stays_whole(&cluster, &mut daemon, |daemon| summed(daemon, "accounts")).await;
+    assert_stays_atomic(&cluster, &mut daemon, |daemon| balanced_rows(daemon, "accounts")).await;
     cluster.create("later", false).await;
-    daemon.until("the new table", || summed(&daemon, "later")).await;
+    daemon.until("the new table", || balanced_rows(&daemon, "later")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -96,13 +96,13 @@ async fn a_postgresql_replica_follows_moves_and_truncations() {
     let rows = |sql| tokio::task::block_in_place(|| futures::executor::block_on(execute(&reader, sql)));
     let read = |_: &Daemon| {
         let balances = rows("SELECT balance FROM accounts ORDER BY id");
-        assert_whole(balances.iter().map(String::as_str));
+        assert_balanced(balances.iter().map(String::as_str));
         Some(balances.join(" "))
     };
-    stays_whole(&cluster, &mut daemon, read).await;
+    assert_stays_atomic(&cluster, &mut daemon, read).await;
 
-    let anew = [("accounts", None, "TRUNCATE {}".into()), ("accounts", Some(7), "INSERT INTO {} VALUES (7, 1)".into())];
-    cluster.write(&cluster.sessions().await, 0, &anew).await;
+    let refill = [("accounts", None, "TRUNCATE {}".into()), ("accounts", Some(7), "INSERT INTO {} VALUES (7, 1)".into())];
+    cluster.write(&cluster.sessions().await, 0, &refill).await;
     let left = daemon.until("the truncation", || Some(rows("TABLE accounts")).filter(|rows| rows.len() != IDS)).await;
     assert_eq!(left, ["7|1"]);
     assert_eq!(
@@ -115,10 +115,10 @@ async fn a_postgresql_replica_follows_moves_and_truncations() {
 async fn a_node_that_is_missing_or_named_twice_keeps_its_tables_from_readers() {
     let cluster = bank("ALL TABLES").await;
     let mut daemon = Daemon::new(&source(&cluster, &[0, 1], ""));
-    let said = faults(&daemon);
+    let errors = check_errors(&daemon);
     assert!(
-        said.contains(&format!("public.accounts in Citus group 2 (127.0.0.1:{})", cluster.nodes[2].port())),
-        "{said}"
+        errors.contains(&format!("public.accounts in Citus group 2 (127.0.0.1:{})", cluster.nodes[2].port())),
+        "{errors}"
     );
     let missing = "no source server has brought the shards of Citus group 2";
     let stages: [(&[usize], _); 4] =
@@ -127,24 +127,24 @@ async fn a_node_that_is_missing_or_named_twice_keeps_its_tables_from_readers() {
         daemon.reconfigure(&source(&cluster, nodes, ""));
         daemon.start();
         if cause.is_empty() {
-            daemon.until("all shards", || summed(&daemon, "accounts")).await;
+            daemon.until("all shards", || balanced_rows(&daemon, "accounts")).await;
         } else {
-            until_says(&daemon, cause).await;
-            assert_eq!(summed(&daemon, "accounts"), None);
+            until_status_contains(&daemon, cause).await;
+            assert_eq!(balanced_rows(&daemon, "accounts"), None);
         }
         daemon.kill();
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_would_make_a_wrong_replica_is_named() {
+async fn what_would_corrupt_the_replica_is_reported() {
     let cluster = bank("TABLE accounts").await;
     let mut daemon = Daemon::new(&source(&cluster, &[0, 1, 2], "gid_pattern = 'xa'"));
-    let said = faults(&daemon);
-    assert!(said.contains("does not join the gids of Citus"), "{said}");
-    cluster.everywhere(said.lines().find(|line| line.contains("ALTER PUBLICATION")).expect(&said)).await;
+    let errors = check_errors(&daemon);
+    assert!(errors.contains("does not join the gids of Citus"), "{errors}");
+    cluster.everywhere(errors.lines().find(|line| line.contains("ALTER PUBLICATION")).expect(&errors)).await;
     daemon.reconfigure(&source(&cluster, &[0, 1, 2], ""));
-    assert_eq!(faults(&daemon), "");
+    assert_eq!(check_errors(&daemon), "");
 
     let shard = format!("accounts_{}", cluster.shard_at("accounts", 1).await);
     let other = cluster.shard_at("accounts", 2).await;
@@ -155,18 +155,18 @@ async fn what_would_make_a_wrong_replica_is_named() {
         (format!("INSERT INTO {shard} VALUES ({id}, 1)"), format!("DELETE FROM {shard} WHERE id = {id}"));
     let by_hand = cluster.nodes[1].connect().await;
     execute(&by_hand, "SET citus.enable_manual_changes_to_shards = on; SET citus.enable_version_checks = off").await;
-    // Citus itself refuses to work under another version than its library's.
+    // Real Citus refuses to run if the extension's version differs from its library's, so only the imitation gets this case.
     let unknown = (version("'9' || extversion"), version("substr(extversion, 2)"), "this untorn knows 12 to 14");
     let others =
         [(rename(&shard, "lost"), rename("lost", &shard), "is missing"), (twice, once, "two shards may hold one row")];
     for (damage, repair, cause) in (!cluster.is_real).then_some(unknown).into_iter().chain(others) {
         execute(&by_hand, &damage).await;
         daemon.start();
-        until_says(&daemon, cause).await;
-        assert_eq!(summed(&daemon, "accounts"), None);
+        until_status_contains(&daemon, cause).await;
+        assert_eq!(balanced_rows(&daemon, "accounts"), None);
         daemon.kill();
         execute(&by_hand, &repair).await;
     }
     daemon.start();
-    daemon.until("all is mended", || summed(&daemon, "accounts")).await;
+    daemon.until("all is mended", || balanced_rows(&daemon, "accounts")).await;
 }

@@ -1,14 +1,14 @@
-//! Whatever a client sends: a proper SQLSTATE and a session that goes on, or a clean close.
+//! Any client input results either in a proper SQLSTATE and a session that stays usable, or in a clean close.
 
 use super::Console;
 use super::raw::{Raw, bind, execute, message, packet, parse, query, run, startup, sync};
 use std::net::Shutdown;
 use untorn::limits::{CONSOLE_MESSAGE_BYTES_MAX, CONSOLE_PORTALS_MAX, CONSOLE_PREPARED_MAX};
 
-const GOES_ON: &[(&str, &str)] = &[("SELECT 1", "T (1) SELECT 1 <I>")];
+const STILL_USABLE: &[(&str, &str)] = &[("SELECT 1", "T (1) SELECT 1 <I>")];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_bad_beginning_is_told_and_closed() {
+async fn a_bad_startup_packet_gets_an_error_and_is_closed() {
     let console = Console::start().await;
     let cases = [
         (b"GET ".to_vec(), "!08P01 <closed>"),
@@ -19,10 +19,10 @@ async fn a_bad_beginning_is_told_and_closed() {
         (startup("user\0a\0client_encoding\0LATIN1\0"), "R !22023 <closed>"),
     ];
     for (bytes, expected) in cases {
-        assert_eq!(Raw::connect(console.port).ask(&bytes), expected, "{bytes:?}");
+        assert_eq!(Raw::connect(console.port).exchange(&bytes), expected, "{bytes:?}");
     }
     let newer = packet(b"\0\x03\0\x02user\0a\0_pq_.x\0y\0options\0-c application_name=a\\ b --work-mem=1\0\0");
-    let greeting = Raw::connect(console.port).ask(&newer);
+    let greeting = Raw::connect(console.port).exchange(&newer);
     assert!(greeting.starts_with("v R ?42704 application_name=a b ") && greeting.ends_with("<I>"), "{greeting}");
 }
 
@@ -44,52 +44,52 @@ async fn a_bad_message_is_refused_and_one_that_cannot_be_framed_ends_the_connect
         (query(&" ".repeat(CONSOLE_MESSAGE_BYTES_MAX)), "!54000 <I>"),
     ];
     for (bytes, expected) in cases {
-        assert_eq!(session.ask(&bytes), expected, "{:?}", &bytes[..bytes.len().min(40)]);
-        session.holds(GOES_ON);
+        assert_eq!(session.exchange(&bytes), expected, "{:?}", &bytes[..bytes.len().min(40)]);
+        session.assert_queries(STILL_USABLE);
     }
     for bytes in [b"?\0\0\0\x04", b"Q\0\0\0\x03", b"Q\xff\xff\xff\xff"] {
-        assert_eq!(console.raw().ask(bytes), "!08P01 <closed>");
+        assert_eq!(console.raw().exchange(bytes), "!08P01 <closed>");
     }
-    let whole = query("SELECT 1");
-    for cut in 1..whole.len() {
+    let complete = query("SELECT 1");
+    for cut in 1..complete.len() {
         let mut session = console.raw();
-        session.send(&whole[..cut]);
+        session.send(&complete[..cut]);
         session.tcp.shutdown(Shutdown::Write).unwrap();
-        assert_eq!(session.ask(&[]), "!08P01 <closed>");
+        assert_eq!(session.exchange(&[]), "!08P01 <closed>");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_keeps_only_so_much() {
+async fn a_session_limits_its_statements_and_portals() {
     let console = Console::start().await;
     let mut session = console.raw();
     let statements: Vec<_> = (0..10_000).map(|number| parse(&format!("s{number}"), "SHOW ALL")).collect();
-    session.pipes(&statements, &format!("{}!54000 <I>", "1 ".repeat(CONSOLE_PREPARED_MAX)));
+    session.assert_pipeline(&statements, &format!("{}!54000 <I>", "1 ".repeat(CONSOLE_PREPARED_MAX)));
     let portals: Vec<_> = (0..1_000).map(|number| bind(&format!("p{number}"), "s0")).collect();
-    session.pipes(&portals, &format!("{}!54000 <I>", "2 ".repeat(CONSOLE_PORTALS_MAX)));
-    session.holds(&[("DEALLOCATE ALL; PREPARE s AS SELECT 1", "DEALLOCATE ALL PREPARE <I>")]);
+    session.assert_pipeline(&portals, &format!("{}!54000 <I>", "2 ".repeat(CONSOLE_PORTALS_MAX)));
+    session.assert_queries(&[("DEALLOCATE ALL; PREPARE s AS SELECT 1", "DEALLOCATE ALL PREPARE <I>")]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn slow_clients_hold_up_nobody_and_a_cancel_between_statements_does_nothing() {
+async fn slow_clients_do_not_block_others_and_a_cancel_between_statements_does_nothing() {
     let console = Console::start().await;
     let _silent = Raw::connect(console.port);
-    let mut deaf = console.raw();
-    deaf.send(&query(&"SHOW CONFIG;".repeat(5_000)));
+    let mut never_reads = console.raw();
+    never_reads.send(&query(&"SHOW CONFIG;".repeat(5_000)));
     let (mut slow, mut other) = (console.raw(), console.raw());
     for byte in run("SELECT 2") {
         slow.send(&[byte]);
-        other.holds(GOES_ON);
+        other.assert_queries(STILL_USABLE);
     }
-    slow.pipes(&[], "1 2 (2) SELECT 1 <I>");
+    slow.assert_pipeline(&[], "1 2 (2) SELECT 1 <I>");
     other.cancel(true);
-    other.holds(GOES_ON);
+    other.assert_queries(STILL_USABLE);
     let steps = [parse("", "SELECT 1"), bind("", ""), execute("", 0), sync()];
     for step in 0..steps.len() {
         other.send(&steps[..step].concat());
         other.cancel(true);
-        let told = other.ask(&steps[step..].concat());
-        assert!(told.ends_with("SELECT 1 <I>") || told.ends_with("!57014 <I>"), "{told}");
-        other.holds(GOES_ON);
+        let response = other.exchange(&steps[step..].concat());
+        assert!(response.ends_with("SELECT 1 <I>") || response.ends_with("!57014 <I>"), "{response}");
+        other.assert_queries(STILL_USABLE);
     }
 }

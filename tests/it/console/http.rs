@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 
-/// `headers` each with its line's end.
+/// Sends `POST /sql` and returns the status and the body. Each line of `headers` must end in CRLF.
 pub fn post(port: u16, headers: &str, body: &str) -> (u16, Value) {
     let mut tcp = Raw::connect(port).tcp;
     let host = if headers.contains("Host:") { "" } else { "Host: localhost\r\n" };
@@ -15,15 +15,15 @@ pub fn post(port: u16, headers: &str, body: &str) -> (u16, Value) {
         body.len()
     );
     tcp.write_all(request.as_bytes()).unwrap();
-    let mut answer = String::new();
-    tcp.read_to_string(&mut answer).unwrap();
-    (answer[9..12].parse().unwrap(), serde_json::from_str(answer.split_once("\r\n\r\n").unwrap().1).unwrap())
+    let mut response = String::new();
+    tcp.read_to_string(&mut response).unwrap();
+    (response[9..12].parse().unwrap(), serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap())
 }
 
 pub struct Socket(BufReader<TcpStream>);
 
 impl Socket {
-    /// An error is the first line of the answer.
+    /// Opens a WebSocket. The error is the response's status line.
     pub fn open(port: u16, headers: &str) -> Result<Self, String> {
         let mut socket = BufReader::new(Raw::connect(port).tcp);
         let upgrade = "Connection: upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==";
@@ -34,7 +34,7 @@ impl Socket {
 
     pub fn send(&mut self, message: &Value) {
         let text = message.to_string();
-        // One short frame of text, with a mask of zeros.
+        // One short text frame, with an all-zero mask.
         assert!(text.len() < 126);
         self.0.get_mut().write_all(&[&[0x81, 0x80 | text.len() as u8, 0, 0, 0, 0], text.as_bytes()].concat()).unwrap();
     }
@@ -54,15 +54,15 @@ impl Socket {
         (message["type"].as_str().unwrap().into(), message["payload"].take())
     }
 
-    /// What comes up to ReadyForQuery: rows, tags, the codes of errors, the letter.
-    pub fn ask(&mut self, message: &Value) -> Value {
+    /// Sends a message and collects the responses up to ReadyForQuery: rows, tags, error codes, and the transaction status.
+    pub fn request(&mut self, message: &Value) -> Value {
         self.send(message);
-        let mut told = Vec::new();
+        let mut responses = Vec::new();
         loop {
             match self.next() {
-                (kind, letter) if kind == "ReadyForQuery" => return told.into_iter().chain([letter]).collect(),
-                (kind, error) if kind == "Error" => told.push(error["code"].clone()),
-                (kind, payload) if kind == "Row" || kind == "CommandComplete" => told.push(payload),
+                (kind, status) if kind == "ReadyForQuery" => return responses.into_iter().chain([status]).collect(),
+                (kind, error) if kind == "Error" => responses.push(error["code"].clone()),
+                (kind, payload) if kind == "Row" || kind == "CommandComplete" => responses.push(payload),
                 _ => {}
             }
         }
@@ -72,20 +72,20 @@ impl Socket {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_is_a_session_whose_results_stop_at_the_first_error() {
     let console = Console::start().await;
-    let ask = |request: Value| post(console.http, "", &request.to_string());
-    let (status, answer) = ask(json!({ "query": "SELECT 1 AS one, 'a' AS b; COMMIT; SHOW nothing; SELECT 2" }));
-    let [rows, commit, error] = &answer["results"].as_array().unwrap()[..] else { panic!("{answer}") };
+    let send = |request: Value| post(console.http, "", &request.to_string());
+    let (status, response) = send(json!({ "query": "SELECT 1 AS one, 'a' AS b; COMMIT; SHOW nothing; SELECT 2" }));
+    let [rows, commit, error] = &response["results"].as_array().unwrap()[..] else { panic!("{response}") };
     assert_eq!((status, &rows["tag"], &rows["rows"]), (200, &json!("SELECT 1"), &json!([[1, "a"]])));
     assert_eq!(rows["desc"]["columns"][0]["name"], "one");
     assert_eq!((&commit["ok"], &commit["notices"][0]["code"]), (&json!("COMMIT"), &json!("25P01")));
     assert_eq!(error["error"]["code"], "42704");
 
     let queries = json!([{ "query": "SHOW a.b" }, { "query": "BEGIN" }, { "query": "RETRY" }]);
-    let (_, answer) = ask(json!({ "queries": queries, "options": { "a.b": 5 } }));
-    assert_eq!((&answer["results"][0]["rows"], &answer["results"][2]["ok"]), (&json!([["5"]]), &json!("RETRY")));
-    assert_eq!(ask(json!({ "query": "SHOW COMMANDS" })).1["results"][0]["rows"], json!([]), "it was rolled back");
+    let (_, response) = send(json!({ "queries": queries, "options": { "a.b": 5 } }));
+    assert_eq!((&response["results"][0]["rows"], &response["results"][2]["ok"]), (&json!([["5"]]), &json!("RETRY")));
+    assert_eq!(send(json!({ "query": "SHOW COMMANDS" })).1["results"][0]["rows"], json!([]), "it was rolled back");
     for bad in [json!({}), json!({ "sql": "SELECT 1" }), json!("SELECT 1"), json!({ "query": "SELECT '\0'" })] {
-        assert_eq!(ask(bad).0, 400);
+        assert_eq!(send(bad).0, 400);
     }
 }
 
@@ -93,7 +93,7 @@ async fn a_request_is_a_session_whose_results_stop_at_the_first_error() {
 async fn a_socket_keeps_its_transaction() {
     let console = Console::start().await;
     let mut socket = Socket::open(console.http, "").unwrap();
-    assert_eq!(socket.ask(&json!({ "options": { "application_name": "a" } })), json!(["I"]));
+    assert_eq!(socket.request(&json!({ "options": { "application_name": "a" } })), json!(["I"]));
     let steps = [
         (json!({ "query": "BEGIN; SHOW application_name" }), json!(["BEGIN", ["a"], "SHOW", "T"])),
         (json!({ "queries": [{ "query": "SKIP 'none'" }] }), json!(["SKIP", "T"])),
@@ -103,20 +103,20 @@ async fn a_socket_keeps_its_transaction() {
         (json!({ "query": "COMMIT" }), json!(["ROLLBACK", "I"])),
     ];
     for (request, expected) in steps {
-        assert_eq!(socket.ask(&request), expected, "{request}");
+        assert_eq!(socket.request(&request), expected, "{request}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pages_of_other_sites_are_refused() {
     let console = Console::start().await;
-    let ask = |headers| post(console.http, headers, r#"{"query": "SELECT 1"}"#).0;
+    let status_of = |headers| post(console.http, headers, r#"{"query": "SELECT 1"}"#).0;
     let headers = [
         "Origin: http://localhost\r\n",
         "Origin: http://other.example\r\n",
         "Origin: null\r\n",
         "Host: other.example\r\nOrigin: http://other.example\r\n",
     ];
-    assert_eq!(headers.map(ask), [200, 403, 403, 403]);
+    assert_eq!(headers.map(status_of), [200, 403, 403, 403]);
     assert!(Socket::open(console.http, headers[1]).is_err_and(|line| line.contains("403")));
 }

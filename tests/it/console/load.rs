@@ -1,4 +1,4 @@
-//! Sums at the console while money moves, at the sources and in a table of one's own, and the daemon is killed.
+//! Checks totals through the console during transfers at the sources and in a local table, while the daemon is killed.
 
 use super::Console;
 use crate::support::daemon::source_of;
@@ -13,13 +13,13 @@ const ACCOUNTS: u64 = 20;
 struct Load {
     port: u16,
     stops: AtomicBool,
-    /// What each client has got done.
-    turns: [AtomicU64; 4],
+    /// The number of iterations that each client has completed.
+    iterations: [AtomicU64; 4],
 }
 
 impl Load {
-    /// Gives a client a new session whenever it has lost one.
-    async fn keep(&self, client: impl AsyncFn(&Client) -> Result<(), Error>) {
+    /// Runs a client, and reconnects it whenever it loses its session.
+    async fn run_reconnecting(&self, client: impl AsyncFn(&Client) -> Result<(), Error>) {
         let address = format!("host=127.0.0.1 port={} user=ada", self.port);
         while !self.stops.load(Relaxed) {
             let (session, connection) =
@@ -31,12 +31,13 @@ impl Load {
         }
     }
 
-    fn has_turned(&self, client: usize) -> bool {
-        self.turns[client].fetch_add(1, Relaxed);
+    /// Counts one iteration of a client, and returns whether the client should stop.
+    fn finish_iteration(&self, client: usize) -> bool {
+        self.iterations[client].fetch_add(1, Relaxed);
         self.stops.load(Relaxed)
     }
 
-    async fn move_at_the_sources(&self, servers: &[Postgres; 2]) {
+    async fn transfer_at_sources(&self, servers: &[Postgres; 2]) {
         let sessions = [servers[0].connect().await, servers[1].connect().await];
         for turn in (0..).take_while(|_| !self.stops.load(Relaxed)) {
             for (session, change) in sessions.iter().zip(["+", "-"]) {
@@ -50,13 +51,13 @@ impl Load {
         }
     }
 
-    async fn move_here(&self, session: &Client) -> Result<(), Error> {
+    async fn transfer_locally(&self, session: &Client) -> Result<(), Error> {
         loop {
-            let turn = self.turns[0].load(Relaxed);
+            let turn = self.iterations[0].load(Relaxed);
             let update = |change, id| format!("UPDATE purses SET balance = balance {change} 0.07 WHERE id = {id}");
             let (plus, minus) = (update("+", turn % ACCOUNTS), update("-", turn * 7 % ACCOUNTS));
             session.batch_execute(&format!("BEGIN; {plus}; {minus}; COMMIT")).await?;
-            if self.has_turned(0) {
+            if self.finish_iteration(0) {
                 return Ok(());
             }
         }
@@ -67,7 +68,7 @@ impl Load {
         loop {
             let row = session.query_one(query, &[]).await?;
             assert_eq!((row.get(0), row.get(1), row.get(2)), (ACCOUNTS as i64, true, true));
-            if self.has_turned(1) {
+            if self.finish_iteration(1) {
                 return Ok(());
             }
         }
@@ -87,7 +88,7 @@ impl Load {
                 has_changed = true;
             }
             assert_eq!((cents.len() as u64, cents.values().sum::<i64>()), (ACCOUNTS, 0), "{table}: {cents:?}");
-            if has_changed && self.has_turned(client) || self.stops.load(Relaxed) {
+            if has_changed && self.finish_iteration(client) || self.stops.load(Relaxed) {
                 return Ok(());
             }
         }
@@ -95,7 +96,7 @@ impl Load {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn queries_and_subscribers_see_whole_transactions_through_kills() {
+async fn queries_and_subscribers_see_atomic_transactions_across_kills() {
     let servers = [Postgres::start().await, Postgres::start().await];
     let filled = |table: &str, first: u64, step: u64| {
         let rows: Vec<_> = (first..ACCOUNTS).step_by(step as usize).map(|id| format!("({id}, 0)")).collect();
@@ -112,12 +113,12 @@ async fn queries_and_subscribers_see_whole_transactions_through_kills() {
         execute(&session, &statement).await;
     }
 
-    let load = Load { port: console.port, stops: false.into(), turns: Default::default() };
+    let load = Load { port: console.port, stops: false.into(), iterations: Default::default() };
     let kills = async {
         for kill in 0..=4 {
-            for turns in &load.turns {
-                let wanted = turns.load(Relaxed) + 5;
-                eventually("each client goes on", async || (turns.load(Relaxed) >= wanted).then_some(())).await;
+            for counter in &load.iterations {
+                let target = counter.load(Relaxed) + 5;
+                eventually("each client goes on", async || (counter.load(Relaxed) >= target).then_some(())).await;
             }
             if kill < 4 {
                 console.daemon.kill();
@@ -128,11 +129,11 @@ async fn queries_and_subscribers_see_whole_transactions_through_kills() {
     };
     tokio::join!(
         kills,
-        load.move_at_the_sources(&servers),
-        load.keep(async |session| load.move_here(session).await),
-        load.keep(async |session| load.sum(session).await),
-        load.keep(async |session| load.follow(2, "accounts", session).await),
-        load.keep(async |session| load.follow(3, "purses", session).await),
+        load.transfer_at_sources(&servers),
+        load.run_reconnecting(async |session| load.transfer_locally(session).await),
+        load.run_reconnecting(async |session| load.sum(session).await),
+        load.run_reconnecting(async |session| load.follow(2, "accounts", session).await),
+        load.run_reconnecting(async |session| load.follow(3, "purses", session).await),
     );
 }
 
@@ -152,7 +153,7 @@ async fn a_table_is_read_while_it_is_copied_again() {
         let mut after_the_copy = 0;
         while after_the_copy < 10 {
             assert_eq!(count(&session).await, 100);
-            let scan = console.daemon.ask(&["scan", "--table", "public.t"]);
+            let scan = console.daemon.admin_command(&["scan", "--table", "public.t"]);
             assert!(scan.status.success(), "{scan:?}");
             after_the_copy += usize::from(console.daemon.log().matches("a table is copied").count() >= copies);
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;

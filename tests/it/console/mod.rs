@@ -26,7 +26,7 @@ struct Console {
 }
 
 impl Console {
-    /// Without a source.
+    /// Starts a daemon without a source.
     async fn start() -> Self {
         Self::start_with("").await
     }
@@ -37,7 +37,7 @@ impl Console {
         console
     }
 
-    /// `more` follows the addresses in `[console]`.
+    /// Starts a daemon without waiting for it. `more` is appended to the `[console]` section.
     fn spawn(more: &str) -> Self {
         let (port, http) = (free_port(), free_port());
         let mut daemon =
@@ -57,7 +57,7 @@ impl Console {
         Ok(client)
     }
 
-    /// What psql prints of these commands, errors last.
+    /// Returns psql's output for these commands, followed by its errors.
     fn psql(&self, keys: &str, commands: &[&str]) -> String {
         let mut psql = Command::new(program("psql"));
         psql.env_clear().arg("-XAtw").arg(format!("host=127.0.0.1 port={} user=ada {keys}", self.port));

@@ -1,4 +1,4 @@
-//! The daemon's state as views, and the operators' commands.
+//! The views of the daemon's state, and the operator commands.
 
 use super::{Console, code};
 use crate::support::daemon::{Daemon, source_tablet};
@@ -26,7 +26,7 @@ async fn an_operator_sees_why_a_transaction_waits_and_has_a_table_copied_again()
                     .map(|column| (column.name().to_owned(), column.type_().clone()))
                     .collect::<Vec<_>>(),
             );
-            // In binary, which proves every value to be of its column's type.
+            // This uses the binary format, which proves that every value has its column's type.
             client.query(&prepared, &[]).await.unwrap();
         }
         assert_eq!(columns[0], columns[1]);
@@ -38,19 +38,19 @@ async fn an_operator_sees_why_a_transaction_waits_and_has_a_table_copied_again()
     assert!(!config.contains("hunter2"), "{config}");
 
     servers[0].execute("BEGIN; INSERT INTO t VALUES ('a'); PREPARE TRANSACTION 'order-1'").await;
-    // Whether the other server takes part is not known while it holds back what it has written.
+    // While the other server's stream is stalled, it is unknown whether that server is involved.
     servers[1].signal_walsender("b", "STOP").await;
     servers[1].execute("INSERT INTO t VALUES ('b')").await;
     servers[0].execute("COMMIT PREPARED 'order-1'").await;
     for statement in ["SHOW TRANSACTIONS", "EXPLAIN TRANSACTION 'order-1'"] {
-        let waits = |told: &String| told.contains("|order-1|WAITING_TO_COMMIT|") && told.contains("|b|");
+        let waits = |output: &String| output.contains("|order-1|WAITING_TO_COMMIT|") && output.contains("|b|");
         console.daemon.until(statement, || Some(console.psql("", &[statement])).filter(waits)).await;
     }
     servers[1].signal_walsender("b", "CONT").await;
     assert_eq!(code(client.batch_execute("EXPLAIN TRANSACTION 'none'").await), "42704");
 
-    let told = console.psql("", &["BEGIN", "RECOPY SERVER b TABLE t", "COMMIT"]);
-    assert_eq!(told, "BEGIN\nRECOPY\nCOMMIT\nNOTICE:  to be copied again: public.t of b\n");
+    let output = console.psql("", &["BEGIN", "RECOPY SERVER b TABLE t", "COMMIT"]);
+    assert_eq!(output, "BEGIN\nRECOPY\nCOMMIT\nNOTICE:  to be copied again: public.t of b\n");
     assert_eq!(code(client.batch_execute("RECOPY SERVER c").await), "22023");
     let commands = execute(&client, "SHOW COMMANDS").await;
     assert!(
@@ -63,7 +63,7 @@ async fn an_operator_sees_why_a_transaction_waits_and_has_a_table_copied_again()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_of_several_hosts_finds_the_leader() {
-    let (log, (_tablets, port)) = (LogServer::start(LogKind::Folder).await, Daemon::tablets(&["r0"]));
+    let (log, (_tablets, port)) = (LogServer::start(LogKind::Directory).await, Daemon::tablets(&["r0"]));
     let replica =
         format!("[replica]\nkind = 'grpc'\n[[replica.tablets]]\nname = 'r0'\nurl = 'http://127.0.0.1:{port}'\n");
     let sections = replica + &log.section("log");
@@ -72,15 +72,15 @@ async fn a_client_of_several_hosts_finds_the_leader() {
     let refuses = || standby.psql("", &["SHOW STREAMS"]).contains("this is a standby").then_some(());
     standby.daemon.until("it refuses what only the leader knows", refuses).await;
     let hosts = format!("host=127.0.0.1,127.0.0.1 port={},{}", standby.port, leader.port);
-    let found = |wanted| standby.psql(&format!("{hosts} target_session_attrs={wanted}"), &["SHOW in_hot_standby"]);
-    assert_eq!([found("any"), found("primary"), found("read-write")], ["on\n", "off\n", "off\n"]);
-    let words = format!("host=127.0.0.1 port={} user=u", leader.port);
-    let (session, connection) = tokio_postgres::connect(&words, tokio_postgres::NoTls).await.unwrap();
+    let in_hot_standby = |attrs| standby.psql(&format!("{hosts} target_session_attrs={attrs}"), &["SHOW in_hot_standby"]);
+    assert_eq!([in_hot_standby("any"), in_hot_standby("primary"), in_hot_standby("read-write")], ["on\n", "off\n", "off\n"]);
+    let conninfo = format!("host=127.0.0.1 port={} user=u", leader.port);
+    let (session, connection) = tokio_postgres::connect(&conninfo, tokio_postgres::NoTls).await.unwrap();
     tokio::spawn(connection);
     leader.daemon.signal("STOP");
     standby.daemon.until("it leads", || (standby.psql("", &["SHOW in_hot_standby"]) == "off\n").then_some(())).await;
     leader.daemon.signal("CONT");
     leader.daemon.until("it stands by", || (leader.psql("", &["SHOW in_hot_standby"]) == "on\n").then_some(())).await;
     assert_eq!(code(session.batch_execute("SELECT 1").await), "57P01");
-    assert_eq!(found("primary"), "off\n");
+    assert_eq!(in_hot_standby("primary"), "off\n");
 }

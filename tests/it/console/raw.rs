@@ -1,12 +1,12 @@
-//! A client that sends any bytes, and writes each message that comes as a word.
+//! A wire-level client that sends arbitrary bytes and renders each received message as a short token.
 
-use crate::support::daemon::PATIENCE;
+use crate::support::daemon::WAIT_TIMEOUT;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
 pub struct Raw {
     pub tcp: TcpStream,
-    /// The body of its BackendKeyData.
+    /// The body of the session's BackendKeyData message.
     key: Vec<u8>,
 }
 
@@ -18,7 +18,7 @@ pub fn packet(body: &[u8]) -> Vec<u8> {
     [&(body.len() as u32 + 4).to_be_bytes(), body].concat()
 }
 
-/// `parameters` with a zero byte after each name and value.
+/// Builds a StartupMessage. `parameters` must have a zero byte after each name and value.
 pub fn startup(parameters: &str) -> Vec<u8> {
     packet(format!("\0\x03\0\0{parameters}\0").as_bytes())
 }
@@ -35,8 +35,8 @@ pub fn bind(portal: &str, statement: &str) -> Vec<u8> {
     message(b'B', &[format!("{portal}\0{statement}\0").as_bytes(), &[0; 6]])
 }
 
-pub fn execute(portal: &str, most: u32) -> Vec<u8> {
-    message(b'E', &[portal.as_bytes(), b"\0", &most.to_be_bytes()])
+pub fn execute(portal: &str, max_rows: u32) -> Vec<u8> {
+    message(b'E', &[portal.as_bytes(), b"\0", &max_rows.to_be_bytes()])
 }
 
 /// Parse, Bind and Execute.
@@ -51,14 +51,14 @@ pub fn sync() -> Vec<u8> {
 impl Raw {
     pub fn connect(port: u16) -> Self {
         let tcp = TcpStream::connect(("127.0.0.1", port)).unwrap();
-        tcp.set_read_timeout(Some(PATIENCE)).unwrap();
+        tcp.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         tcp.set_nodelay(true).unwrap();
         Self { tcp, key: Vec::new() }
     }
 
     pub fn session(port: u16) -> Self {
         let mut raw = Self::connect(port);
-        let greeting = raw.ask(&startup("user\0ada\0"));
+        let greeting = raw.exchange(&startup("user\0ada\0"));
         assert!(greeting.ends_with("K <I>"), "{greeting}");
         raw
     }
@@ -67,39 +67,39 @@ impl Raw {
         self.tcp.write_all(bytes).unwrap();
     }
 
-    /// What comes up to the next ReadyForQuery, or the end.
-    pub fn ask(&mut self, bytes: &[u8]) -> String {
+    /// Sends `bytes` and returns the tokens of all messages up to the next ReadyForQuery or the end of the connection.
+    pub fn exchange(&mut self, bytes: &[u8]) -> String {
         self.send(bytes);
-        let mut words = vec![self.word()];
-        while words.last().is_some_and(|word| !word.starts_with('<')) {
-            words.push(self.word());
+        let mut tokens = vec![self.next_token()];
+        while tokens.last().is_some_and(|token| !token.starts_with('<')) {
+            tokens.push(self.next_token());
         }
-        words.join(" ")
+        tokens.join(" ")
     }
 
-    /// Sends each string, and compares what comes.
+    /// Sends each string as a simple query and asserts on the response.
     #[track_caller]
-    pub fn holds(&mut self, steps: &[(&str, &str)]) {
+    pub fn assert_queries(&mut self, steps: &[(&str, &str)]) {
         for (text, expected) in steps {
-            assert_eq!(self.ask(&query(text)), *expected, "{text:.200}");
+            assert_eq!(self.exchange(&query(text)), *expected, "{text:.200}");
         }
     }
 
-    /// The same for messages that are sent together, and a Sync.
+    /// Sends the messages together, followed by Sync, and asserts on the response.
     #[track_caller]
-    pub fn pipes(&mut self, messages: &[Vec<u8>], expected: &str) {
-        assert_eq!(self.ask(&[messages.concat(), sync()].concat()), expected);
+    pub fn assert_pipeline(&mut self, messages: &[Vec<u8>], expected: &str) {
+        assert_eq!(self.exchange(&[messages.concat(), sync()].concat()), expected);
     }
 
-    /// Asks from another connection that its statement end; returns when that was heard.
-    pub fn cancel(&self, is_entitled: bool) {
+    /// Sends a CancelRequest, with the right or a wrong key, on another connection, and waits until the server closes that connection.
+    pub fn cancel(&self, has_right_key: bool) {
         let mut request = packet(&[&80_877_102_u32.to_be_bytes(), &*self.key].concat());
-        request[15] ^= u8::from(!is_entitled);
-        assert_eq!(Self::connect(self.tcp.peer_addr().unwrap().port()).ask(&request), "<closed>");
+        request[15] ^= u8::from(!has_right_key);
+        assert_eq!(Self::connect(self.tcp.peer_addr().unwrap().port()).exchange(&request), "<closed>");
     }
 
-    /// A tag as it is, `!CODE` for an error, `?CODE` for a notice, `(a|b)` for a row, `name=value`, `<I>`; else the message's letter.
-    pub fn word(&mut self) -> String {
+    /// Reads one message and renders it: a command tag verbatim, `!CODE` for an error, `?CODE` for a notice, `(a|b)` for a row, `name=value` for a parameter, `<I>` for ReadyForQuery, quoted text for CopyData, and otherwise the message's type byte.
+    pub fn next_token(&mut self) -> String {
         let mut head = [0; 5];
         if let Err(error) = self.tcp.read_exact(&mut head) {
             assert_ne!(error.kind(), std::io::ErrorKind::WouldBlock, "no answer comes");
@@ -117,11 +117,11 @@ impl Raw {
             b'Z' => format!("<{text}>"),
             b'D' => format!("({})", cells(&body[2..]).join("|")),
             b'd' => format!("{text:?}"),
-            letter => {
-                if letter == b'K' {
+            kind => {
+                if kind == b'K' {
                     self.key = body;
                 }
-                char::from(letter).into()
+                char::from(kind).into()
             }
         }
     }

@@ -1,10 +1,10 @@
-//! A session's transaction, message by message.
+//! A session's transaction state, message by message.
 
 use super::Console;
 use super::raw::{bind, execute, message, parse, query, run};
 use crate::support::postgres::Postgres;
 
-/// What PostgreSQL answers, too.
+/// Simple queries and their responses, which are the same as PostgreSQL's.
 const SIMPLE: &[(&str, &str)] = &[
     ("BEGIN; SELECT 1; COMMIT; BEGIN NOW", "!42601 <I>"),
     ("SELECT 1; SHOW nothing; SELECT 2", "T (1) SELECT 1 !42704 <I>"),
@@ -74,7 +74,7 @@ const SIMPLE: &[(&str, &str)] = &[
     ),
 ];
 
-/// The same in the extended protocol: what is sent before each Sync.
+/// Cases for the extended protocol: the messages before each Sync, and the response.
 fn extended() -> Vec<(Vec<Vec<u8>>, &'static str)> {
     let describe = |target: &str| message(b'D', &[target.as_bytes(), b"\0"]);
     vec![
@@ -109,14 +109,14 @@ fn extended() -> Vec<(Vec<Vec<u8>>, &'static str)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_answers_as_postgresql_does() {
+async fn a_session_responds_as_postgresql_does() {
     let (console, server) = (Console::start().await, Postgres::start().await);
     server.execute("CREATE USER ada").await;
     server.execute("CREATE DATABASE ada").await;
     for mut session in [super::Raw::session(server.port()), console.raw()] {
-        session.holds(SIMPLE);
+        session.assert_queries(SIMPLE);
         for (messages, expected) in extended() {
-            session.pipes(&messages, expected);
+            session.assert_pipeline(&messages, expected);
         }
     }
 }
@@ -125,16 +125,16 @@ async fn a_session_answers_as_postgresql_does() {
 async fn a_command_in_an_explicit_transaction_runs_at_commit() {
     let console = Console::start().await;
     let (mut session, mut other) = (console.raw(), console.raw());
-    let mut commands = || other.ask(&query("SHOW COMMANDS")).matches('(').count();
-    session.holds(&[
+    let mut commands = || other.exchange(&query("SHOW COMMANDS")).matches('(').count();
+    session.assert_queries(&[
         ("BEGIN; RETRY", "BEGIN RETRY <T>"),
         ("ROLLBACK", "ROLLBACK <I>"),
         ("BEGIN; RETRY", "BEGIN RETRY <T>"),
     ]);
     assert_eq!(commands(), 0);
-    session.holds(&[("DEALLOCATE ALL; COMMIT", "DEALLOCATE ALL ?00000 COMMIT <I>")]);
+    session.assert_queries(&[("DEALLOCATE ALL; COMMIT", "DEALLOCATE ALL ?00000 COMMIT <I>")]);
     assert_eq!(commands(), 1);
-    session.holds(&[
+    session.assert_queries(&[
         ("BEGIN; RETRY; RETRY", "BEGIN RETRY !25000 <E>"),
         ("COMMIT", "ROLLBACK <I>"),
         ("BEGIN; RETRY; SELECT 1", "BEGIN RETRY !25000 <E>"),
@@ -143,23 +143,23 @@ async fn a_command_in_an_explicit_transaction_runs_at_commit() {
         ("RETRY; SELECT 1", "!25001 <I>"),
     ]);
     assert_eq!(commands(), 1);
-    session.holds(&[
+    session.assert_queries(&[
         ("BEGIN; SET application_name = a; SKIP 'none'", "BEGIN SET SKIP application_name=a <T>"),
         ("COMMIT", "!55000 application_name= <I>"),
     ]);
-    session.pipes(&[run("BEGIN"), run("RETRY")], "1 2 BEGIN 1 2 RETRY <T>");
-    session.pipes(&[run("COMMIT"), run("RETRY")], "1 2 ?00000 COMMIT 1 2 ?00000 RETRY <I>");
+    session.assert_pipeline(&[run("BEGIN"), run("RETRY")], "1 2 BEGIN 1 2 RETRY <T>");
+    session.assert_pipeline(&[run("COMMIT"), run("RETRY")], "1 2 ?00000 COMMIT 1 2 ?00000 RETRY <I>");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_is_sent_away_is_told_why() {
+async fn a_terminated_session_receives_the_reason() {
     let mut console = Console::start().await;
-    for (text, told) in [("BEGIN", "BEGIN <T>"), ("BEGIN; SHOW nothing", "BEGIN !42704 <E>")] {
+    for (text, expected) in [("BEGIN", "BEGIN <T>"), ("BEGIN; SHOW nothing", "BEGIN !42704 <E>")] {
         let mut session = console.raw();
-        session.holds(&[("SET idle_in_transaction_session_timeout = '20ms'", "SET <I>"), (text, told)]);
-        assert_eq!(session.ask(&[]), "!25P03 <closed>");
+        session.assert_queries(&[("SET idle_in_transaction_session_timeout = '20ms'", "SET <I>"), (text, expected)]);
+        assert_eq!(session.exchange(&[]), "!25P03 <closed>");
     }
     let mut session = console.raw();
     assert!(console.daemon.terminate().success());
-    assert_eq!(session.ask(&[]), "!57P01 <closed>");
+    assert_eq!(session.exchange(&[]), "!57P01 <closed>");
 }

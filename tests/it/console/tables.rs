@@ -1,4 +1,4 @@
-//! Tables of one's own within a session's transactions.
+//! Local tables within a session's transactions.
 
 use super::raw::{execute, message, query, run};
 use super::{Console, Raw, code};
@@ -9,29 +9,29 @@ const CREATE: &str = "CREATE TABLE t (id int PRIMARY KEY, v text)";
 #[tokio::test(flavor = "multi_thread")]
 async fn create_table_waits_for_commit_and_fails_there() {
     let console = Console::start().await;
-    let (mut session, mut other, begun) = (console.raw(), console.raw(), format!("BEGIN; {CREATE}"));
-    session.holds(&[
+    let (mut session, mut other, begin_create) = (console.raw(), console.raw(), format!("BEGIN; {CREATE}"));
+    session.assert_queries(&[
         ("BEGIN; SELECT 1; COMMIT; SELCT", "!42601 <I>"),
         (&format!("{CREATE}; SELECT 1"), "!25001 <I>"),
-        (&begun, "BEGIN CREATE TABLE <T>"),
+        (&begin_create, "BEGIN CREATE TABLE <T>"),
         ("INSERT INTO t VALUES (1)", "!25000 <E>"),
         ("COMMIT", "ROLLBACK <I>"),
-        (&begun, "BEGIN CREATE TABLE <T>"),
+        (&begin_create, "BEGIN CREATE TABLE <T>"),
     ]);
-    other.holds(&[("SELECT * FROM t", "!42P01 <I>")]);
-    session.holds(&[("COMMIT", "COMMIT <I>"), (&begun, "BEGIN CREATE TABLE <T>"), ("COMMIT", "!42P07 <I>")]);
-    other.holds(&[("SELECT * FROM t", "T SELECT 0 <I>")]);
-    other.pipes(&[run("INSERT INTO t VALUES (1)"), run("DROP TABLE t")], "1 2 INSERT 0 1 1 2 !25001 <I>");
+    other.assert_queries(&[("SELECT * FROM t", "!42P01 <I>")]);
+    session.assert_queries(&[("COMMIT", "COMMIT <I>"), (&begin_create, "BEGIN CREATE TABLE <T>"), ("COMMIT", "!42P07 <I>")]);
+    other.assert_queries(&[("SELECT * FROM t", "T SELECT 0 <I>")]);
+    other.assert_pipeline(&[run("INSERT INTO t VALUES (1)"), run("DROP TABLE t")], "1 2 INSERT 0 1 1 2 !25001 <I>");
     assert_eq!(console.psql("", &["BEGIN", "DROP TABLE t", "COMMIT", "SHOW TABLES"]), "BEGIN\nDROP TABLE\nCOMMIT\n");
     assert!(console.audited(&["CREATE TABLE t", "failed"]) && console.audited(&["DROP TABLE t", "done"]));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn writes_share_the_fate_of_their_transaction() {
+async fn writes_share_the_outcome_of_their_transaction() {
     let console = Console::start().await;
     let (mut session, mut other) = (console.raw(), console.raw());
     let count = "SELECT count(*) FROM t";
-    session.holds(&[
+    session.assert_queries(&[
         (CREATE, "CREATE TABLE <I>"),
         ("INSERT INTO t VALUES (1); BEGIN; SHOW nothing", "INSERT 0 1 BEGIN !42704 <E>"),
         ("COMMIT", "ROLLBACK <I>"),
@@ -39,14 +39,14 @@ async fn writes_share_the_fate_of_their_transaction() {
         ("INSERT INTO t VALUES (1); ROLLBACK TO b", "INSERT 0 1 ROLLBACK <T>"),
         ("COMMIT", "COMMIT <I>"),
     ]);
-    session.pipes(&[run("INSERT INTO t VALUES (1)"), run("SHOW nothing")], "1 2 INSERT 0 1 !42704 <I>");
-    session.pipes(&[run("INSERT INTO t VALUES (1)"), execute("", 0)], "1 2 INSERT 0 1 !55000 <I>");
-    session.holds(&[(&format!("BEGIN; {count}"), "BEGIN T (0) SELECT 1 <T>")]);
-    other.pipes(
+    session.assert_pipeline(&[run("INSERT INTO t VALUES (1)"), run("SHOW nothing")], "1 2 INSERT 0 1 !42704 <I>");
+    session.assert_pipeline(&[run("INSERT INTO t VALUES (1)"), execute("", 0)], "1 2 INSERT 0 1 !55000 <I>");
+    session.assert_queries(&[(&format!("BEGIN; {count}"), "BEGIN T (0) SELECT 1 <T>")]);
+    other.assert_pipeline(
         &[run("INSERT INTO t VALUES (1)"), run("INSERT INTO t VALUES (2)")],
         "1 2 INSERT 0 1 1 2 INSERT 0 1 <I>",
     );
-    session.holds(&[
+    session.assert_queries(&[
         (&format!("INSERT INTO t VALUES (3); {count}; COMMIT"), "INSERT 0 1 T (1) SELECT 1 COMMIT <I>"),
         (&format!("{count}; SET read_point = latest"), "T (3) SELECT 1 !25001 <I>"),
         ("BEGIN READ ONLY; SELECT 1; DELETE FROM t", "BEGIN T (1) SELECT 1 !25006 <E>"),
@@ -62,22 +62,22 @@ async fn writes_share_the_fate_of_their_transaction() {
     assert_eq!(code(client.execute("INSERT INTO t VALUES ($1)", &[&2_i32]).await), "23505");
 }
 
-/// A session at PostgreSQL and one at the console, each with the table.
+/// Runs `check` in a PostgreSQL session and in a console session, each with the table created.
 async fn at_both(check: impl Fn(&mut Raw)) {
     let (console, server) = tokio::join!(Console::start(), Postgres::start());
     server.execute("CREATE USER ada").await;
     server.execute("CREATE DATABASE ada OWNER ada").await;
     for mut session in [Raw::session(server.port()), console.raw()] {
-        session.holds(&[(CREATE, "CREATE TABLE <I>")]);
+        session.assert_queries(&[(CREATE, "CREATE TABLE <I>")]);
         check(&mut session);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn savepoints_take_writes_back_as_in_postgresql() {
+async fn savepoints_roll_back_writes_as_in_postgresql() {
     const ALL: &str = "SELECT string_agg(id || v, ' ' ORDER BY id) FROM t";
     at_both(|session| {
-        session.holds(&[
+        session.assert_queries(&[
             ("BEGIN; INSERT INTO t VALUES (1, 'a'), (2, 'a'); SAVEPOINT a", "BEGIN INSERT 0 2 SAVEPOINT <T>"),
             ("UPDATE t SET v = 'b'; UPDATE t SET v = 'c' WHERE id = 1; SAVEPOINT b", "UPDATE 2 UPDATE 1 SAVEPOINT <T>"),
             (
@@ -123,16 +123,16 @@ async fn copy_from_reads_as_postgresql_does() {
     at_both(|session| {
         for (what, data, expected) in cases {
             let text = format!("COPY {what}{}", if what == "t" { " FROM STDIN" } else { "" });
-            let pieces = data.chunks(1 + data.len() / 100).flat_map(|piece| message(b'd', &[piece]));
-            let sent: Vec<u8> = query(&text).into_iter().chain(pieces).chain(message(b'c', &[])).collect();
-            assert_eq!(session.ask(&sent), format!("G {expected} <I>"), "{text}");
+            let fragments = data.chunks(1 + data.len() / 100).flat_map(|fragment| message(b'd', &[fragment]));
+            let sent: Vec<u8> = query(&text).into_iter().chain(fragments).chain(message(b'c', &[])).collect();
+            assert_eq!(session.exchange(&sent), format!("G {expected} <I>"), "{text}");
         }
-        session.holds(&[("COPY t (id, id) FROM STDIN", "!42701 <I>")]);
+        session.assert_queries(&[("COPY t (id, id) FROM STDIN", "!42701 <I>")]);
         let failed =
             [run("COPY t FROM STDIN"), message(b'S', &[]), message(b'd', &[b"9\ta\n"]), message(b'f', &[b"no\0"])];
-        session.pipes(&failed, "1 2 G !57014 <I>");
+        session.assert_pipeline(&failed, "1 2 G !57014 <I>");
         let rows = "SELECT string_agg(id || '=' || coalesce(v, '-'), ' ' ORDER BY id) FROM t WHERE id < 11";
-        session.holds(&[(rows, "T (0=#,!!x\"\n! 1=a\tbAB\\ 2=- 3=a;\"\r\nb 4=- 5= 6=- 7=b 10=v) SELECT 1 <I>")]);
+        session.assert_queries(&[(rows, "T (0=#,!!x\"\n! 1=a\tbAB\\ 2=- 3=a;\"\r\nb 4=- 5= 6=- 7=b 10=v) SELECT 1 <I>")]);
     })
     .await;
 }

@@ -1,8 +1,8 @@
-//! Binary forms and time zones, beside a PostgreSQL server's.
+//! Compares binary formats and time zones with those of a PostgreSQL server.
 
 use crate::support::postgres::{Postgres, execute};
 use tokio_postgres::types::{FromSql, IsNull, ToSql, Type, to_sql_checked};
-use untorn::console::values::{Formats, Presenter, Style, Zone, binary, types};
+use untorn::console::values::{Formats, RowEncoder, Style, Zone, binary, types};
 
 const VALUES: &[(&str, &[&str])] = &[
     ("bool", &["t", "f"]),
@@ -58,9 +58,9 @@ async fn values_are_written_and_read_as_postgresql_does() {
     for (name, value) in VALUES.iter().flat_map(|(name, values)| values.iter().map(move |value| (name, value))) {
         let select = format!("SELECT '{value}'::{name}");
         let (text, row) = (execute(&client, &select).await.remove(0), client.query_one(&select, &[]).await.unwrap());
-        let (of, Binary(bytes)) = (row.columns()[0].type_(), row.get(0));
-        assert_eq!(binary::from_text(of, &text).as_ref(), Ok(&bytes), "{select}");
-        assert_eq!(binary::to_text(of, &bytes), Ok(text), "{select}");
+        let (ty, Binary(bytes)) = (row.columns()[0].type_(), row.get(0));
+        assert_eq!(binary::from_text(ty, &text).as_ref(), Ok(&bytes), "{select}");
+        assert_eq!(binary::to_text(ty, &bytes), Ok(text), "{select}");
     }
 
     let times =
@@ -73,21 +73,21 @@ async fn values_are_written_and_read_as_postgresql_does() {
     );
     for zone in ["Europe/Berlin", "america/st_johns", "GMT-02:00", "-8"] {
         let style = Style { zone: Zone::named(zone).unwrap().0, extra_float_digits: 0 };
-        for (value, of) in &values {
+        for (value, ty) in &values {
             let plain = execute(&client, &format!("SELECT {value}")).await.remove(0);
             let styled = format!("SET LOCAL TimeZone = '{zone}'; SET LOCAL extra_float_digits = 0; SELECT {value}");
             let mut row = vec![Some(plain.into())];
-            Presenter::new(&[types::field("a", of)], &Formats::default(), style).unwrap().present(&mut row).unwrap();
+            RowEncoder::new(&[types::field("a", ty)], &Formats::default(), style).unwrap().encode(&mut row).unwrap();
             assert_eq!(row, [Some(execute(&client, &styled).await.remove(0).into())], "{styled}");
         }
     }
 }
 
-/// Bytes that are sent as they are.
+/// A parameter whose bytes are sent unchanged.
 #[derive(Debug)]
-struct Sent<'a>(&'a [u8]);
+struct RawParam<'a>(&'a [u8]);
 
-impl ToSql for Sent<'_> {
+impl ToSql for RawParam<'_> {
     fn to_sql(&self, _: &Type, out: &mut bytes::BytesMut) -> Result<IsNull, Box<dyn std::error::Error + Sync + Send>> {
         out.extend_from_slice(self.0);
         Ok(IsNull::No)
@@ -106,12 +106,12 @@ async fn binary_times_have_the_bounds_of_postgresql() {
     let client = server.connect().await;
     let zoned = |west: i32| (Type::TIMETZ, [&[0; 8][..], &west.to_be_bytes()].concat());
     let date = |days: i32| (Type::DATE, days.to_be_bytes().to_vec());
-    let stamp = |micros: i64| (Type::TIMESTAMP, micros.to_be_bytes().to_vec());
+    let timestamp = |micros: i64| (Type::TIMESTAMP, micros.to_be_bytes().to_vec());
     let zones = [57_599, 57_600, -57_599, -57_600, 4_478_040, i32::MIN].map(zoned);
     let dates = [-2_451_546, -2_451_545, 2_145_031_948, 2_145_031_949].map(date);
     let (first, end) = (-211_813_488_000_000_000, 9_223_371_331_200_000_000);
-    for (of, bytes) in zones.into_iter().chain(dates).chain([first - 1, first, end - 1, end].map(stamp)) {
-        let read = client.query_one(&format!("SELECT $1::{}::text", of.name()), &[&Sent(&bytes)]).await;
-        assert_eq!(binary::to_text(&of, &bytes).ok(), read.ok().map(|row| row.get(0)), "{of} {bytes:?}");
+    for (ty, bytes) in zones.into_iter().chain(dates).chain([first - 1, first, end - 1, end].map(timestamp)) {
+        let read = client.query_one(&format!("SELECT $1::{}::text", ty.name()), &[&RawParam(&bytes)]).await;
+        assert_eq!(binary::to_text(&ty, &bytes).ok(), read.ok().map(|row| row.get(0)), "{ty} {bytes:?}");
     }
 }

@@ -6,7 +6,7 @@ use super::status::is_green;
 
 const DOMAINS: &str = "CREATE DOMAIN coarse AS numeric(8, 2); CREATE DOMAIN fine AS numeric(12, 4)";
 
-/// A table, the narrow type of its column, the wide one, and a value that only the wide one keeps.
+/// Each case is a table, its column's narrow type, the wide type, and a value that only the wide type preserves.
 const CASES: [(&str, &str, &str, &str); 7] = [
     ("scales", "numeric(8, 2)", "numeric(12, 4)", "0.0037"),
     ("integers", "int", "numeric", "2.5"),
@@ -45,7 +45,7 @@ async fn columns_are_widened_at_the_source() {
 async fn the_status_is_not_green_once_a_rounded_value_is_visible() {
     let mut site = narrow_site().await;
     site.start();
-    // It returns just after a check, so the next one is two seconds away.
+    // This returns just after a check, so the next check is two seconds away.
     site.green("equal types").await;
     site.at_source("ALTER TABLE scales ALTER value TYPE numeric(12, 4); INSERT INTO scales VALUES (2, 0.0037)").await;
     until_true(site.replica(), "SELECT count(*) = 2 FROM scales").await;
@@ -66,13 +66,13 @@ async fn the_replica_is_widened_while_untorn_is_stopped() {
     site.start();
     site.green("equal types").await;
     site.at_source("ALTER TABLE scales ALTER value TYPE numeric(12, 4); INSERT INTO scales VALUES (2, 0.0037)").await;
-    site.trouble("column-type", Some("public.scales")).await;
+    site.until_problem("column-type", Some("public.scales")).await;
     site.assert_wait_fails();
     site.restart();
-    let trouble = site.trouble("column-type", Some("public.scales")).await;
+    let problem = site.until_problem("column-type", Some("public.scales")).await;
 
     site.stop();
-    site.at_replica(trouble["sql"].as_str().expect("an ALTER TABLE")).await;
+    site.at_replica(problem["sql"].as_str().expect("an ALTER TABLE")).await;
     site.start();
     site.green("the types are equal again").await;
 }

@@ -28,15 +28,15 @@ async fn status_wait_waits_for_a_recopy() {
 #[test]
 fn check_only_warns_if_its_own_user_cannot_create_the_data_directory() {
     let directory = tempfile::tempdir().unwrap();
-    let (closed, config) = (directory.path().join("closed"), directory.path().join("untorn.toml"));
+    let (read_only, config) = (directory.path().join("closed"), directory.path().join("untorn.toml"));
     let listeners = ["admin", "metrics"].map(|section| format!("{section}.listen = '127.0.0.1:{}'\n", free_port()));
-    fs::write(&config, format!("data_dir = {:?}\n{}", closed.join("data"), listeners.concat())).unwrap();
-    fs::create_dir(&closed).unwrap();
-    for (path, mode) in [(directory.path(), 0o755), (&config, 0o644), (&closed, 0o555)] {
+    fs::write(&config, format!("data_dir = {:?}\n{}", read_only.join("data"), listeners.concat())).unwrap();
+    fs::create_dir(&read_only).unwrap();
+    for (path, mode) in [(directory.path(), 0o755), (&config, 0o644), (&read_only, 0o555)] {
         fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
     }
 
-    // Root may write everywhere, so another user runs it.
+    // Root can write anywhere, so the check runs as another user.
     let output = as_server(binary()).arg("check").arg("--config").arg(&config).output().unwrap();
     let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     assert!(output.status.success(), "{printed}");

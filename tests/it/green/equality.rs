@@ -7,7 +7,7 @@ use crate::support::tables::source_rows;
 use std::collections::BTreeMap;
 use std::slice;
 
-/// One line for each table that differs. `replica` is `None` if it is embedded.
+/// Returns one line for each table that differs. `replica` is `None` for an embedded replica.
 pub async fn differences(
     sources: &[Postgres],
     daemon: &Daemon,
@@ -29,7 +29,7 @@ async fn of_one_source(
     let source = source.connect().await;
     let mut tables = compare::published(&source).await;
     tables.retain(|table| Some(table.name.as_str()) != excluded);
-    // Functions in indexes need the usual path, which `published` has emptied.
+    // Functions in indexes need the default `search_path`, which `published` has emptied.
     execute(&source, "RESET search_path").await;
     let replica = match replica {
         Some(server) => Some(server.connect().await),
@@ -39,7 +39,7 @@ async fn of_one_source(
     found.iter().map(|difference| format!("{difference:?}")).collect()
 }
 
-/// Whole rows only: these sources have neither row filters nor column lists.
+/// Compares complete tables: these sources have neither row filters nor column lists.
 async fn of_several_sources(sources: &[Postgres], daemon: &Daemon, replica: Option<&Postgres>) -> Vec<String> {
     let mut expected: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for source in sources {
@@ -50,14 +50,14 @@ async fn of_several_sources(sources: &[Postgres], daemon: &Daemon, replica: Opti
     }
     let mut found = Vec::new();
     for (table, mut rows) in expected {
-        let mut held = match replica {
+        let mut actual = match replica {
             Some(server) => source_rows(slice::from_ref(server), &table).await,
             None => daemon.scan(&table, "safe", "csv").expect("a scan").lines().map(str::to_owned).collect(),
         };
         rows.sort_unstable();
-        held.sort_unstable();
-        if rows != held {
-            found.push(format!("{table}: {rows:?} at the sources, {held:?} at the replica"));
+        actual.sort_unstable();
+        if rows != actual {
+            found.push(format!("{table}: {rows:?} at the sources, {actual:?} at the replica"));
         }
     }
     found

@@ -57,7 +57,7 @@ async fn a_check_reads_another_table() {
         site.green(&transaction).await;
     }
 
-    // A table with the check is written last, so a value that the same transaction deletes afterwards is gone by then.
+    // A table with the check is written last, so a value that the same transaction deletes afterwards is already missing by then.
     site.at_source("INSERT INTO boots VALUES (5, 's'); DELETE FROM sizes WHERE name = 's'").await;
     site.fix("row-refused", "public.boots").await;
 }

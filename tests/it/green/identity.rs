@@ -1,8 +1,8 @@
-//! The source's changes do not say which row they mean.
+//! The source's changes do not identify their row (replica identity).
 
 use super::setup::{Replica, Setup};
 use super::site::Site;
-use super::status::{states_of, troubles};
+use super::status::{states_of, problems};
 
 /// Publishes a table with two rows, and changes one of them after the copy.
 async fn publish_and_update(site: &mut Site, table: &str) {
@@ -11,9 +11,9 @@ async fn publish_and_update(site: &mut Site, table: &str) {
     ))
     .await;
     let name = format!("public.{table}");
-    // untorn may name the problem before the first update, or only at it.
+    // untorn may report the problem before the first update, or only when the update arrives.
     site.until("the table is copied, or its identity is refused", |status| {
-        let is_refused = troubles(status).iter().any(|trouble| trouble["table"] == name);
+        let is_refused = problems(status).iter().any(|problem| problem["table"] == name);
         (is_refused || states_of(status, &name) == ["running"]).then_some(())
     })
     .await;

@@ -1,4 +1,4 @@
-//! Two source servers have the same key, of which a PostgreSQL replica holds one row.
+//! Two source servers have a row with the same key, but a PostgreSQL replica can store only one.
 
 use super::setup::{Replica, Setup};
 use super::site::{Site, until_true};
@@ -16,7 +16,7 @@ async fn site(at_replica: &str) -> Site {
     site
 }
 
-/// The second server writes, and then the first one deletes these rows.
+/// Writes on the second server, deletes the rows matching `deleted` on the first, and fixes the resulting key overlap.
 async fn overlap(site: &mut Site, at_second: &str, deleted: &str) {
     site.sources[1].execute(at_second).await;
     site.assert_wait_fails();
@@ -28,10 +28,10 @@ async fn overlap(site: &mut Site, at_second: &str, deleted: &str) {
 async fn rows_move_by_insert_and_then_delete() {
     let mut site = site("SELECT").await;
     overlap(&mut site, "INSERT INTO customers VALUES (1, 'b')", "id = 1").await;
-    // Enough for COPY, beside updates, and with only one key that is taken.
+    // Enough inserts to be applied with COPY, mixed with updates, and only one key conflicts.
     let many = "UPDATE customers SET name = 'c'; INSERT INTO customers SELECT generate_series(1000, 1500)";
     overlap(&mut site, many, "id = 1000").await;
-    // A move that is given up.
+    // A move that is abandoned.
     overlap(&mut site, "INSERT INTO customers VALUES (2, 'b'); DELETE FROM customers WHERE id = 2", "false").await;
 }
 
@@ -47,7 +47,7 @@ async fn a_row_moves_in_a_table_with_a_trigger() {
 async fn an_overlap_is_still_known_after_a_restart() {
     let mut site = site("SELECT").await;
     site.sources[1].execute("INSERT INTO customers VALUES (1, 'b')").await;
-    site.trouble("key-overlap", Some("public.customers")).await;
+    site.until_problem("key-overlap", Some("public.customers")).await;
     site.stop();
     site.at_source("DELETE FROM customers WHERE id = 1").await;
     site.start();
@@ -59,9 +59,9 @@ async fn an_overlap_is_still_known_after_a_restart() {
 async fn a_copy_while_both_have_the_key_stops_nothing() {
     let mut site = site("SELECT").await;
     site.sources[1].execute("INSERT INTO customers VALUES (1, 'b')").await;
-    let trouble = site.trouble("key-overlap", Some("public.customers")).await;
+    let problem = site.until_problem("key-overlap", Some("public.customers")).await;
     site.at_replica("DELETE FROM customers WHERE id = 2").await;
-    site.follow(&trouble).await;
+    site.apply_remedy(&problem).await;
     until_true(site.replica(), "SELECT count(*) = 1001 FROM customers").await;
     overlap(&mut site, "SELECT", "id = 1").await;
 }

@@ -1,4 +1,4 @@
-//! A source's replication slot is gone.
+//! A source's replication slot has been dropped.
 
 use super::setup::{Replica, Setup, WRITER_ROLE};
 use super::site::{Site, until_true};
@@ -23,11 +23,11 @@ async fn one_of_two_slots_is_dropped(replica: Replica) {
     site.sources[1].execute("SELECT pg_drop_replication_slot('shard_b')").await;
     site.sources[1].execute("UPDATE pets SET id = 12").await;
     site.start();
-    let trouble = site.trouble("slot-lost", None).await;
-    assert_eq!(trouble["server"], "shard-b");
-    assert_eq!(trouble["offline"], replica == Replica::Postgres, "{trouble:#}");
-    site.follow(&trouble).await;
-    site.green(&format!("after {trouble:#}")).await;
+    let problem = site.until_problem("slot-lost", None).await;
+    assert_eq!(problem["server"], "shard-b");
+    assert_eq!(problem["offline"], replica == Replica::Postgres, "{problem:#}");
+    site.apply_remedy(&problem).await;
+    site.green(&format!("after {problem:#}")).await;
 
     site.at_sources("UPDATE pets SET id = id + 1").await;
     site.green("both streams run").await;

@@ -1,16 +1,16 @@
-//! The metrics say what the status says.
+//! The metrics agree with the status.
 
 use super::setup::{Replica, Setup};
 use super::site::Site;
 
-/// The value of the series with this name that has all of these labels.
+/// Returns the value of the series with this name and all of these labels.
 fn value(metrics: &str, name: &str, labels: &[(&str, &str)]) -> Option<f64> {
     let has_labels = |line: &&str| labels.iter().all(|(label, value)| line.contains(&format!("{label}=\"{value}\"")));
     let line = metrics.lines().filter(|line| line.starts_with(&format!("{name}{{"))).find(has_labels)?;
     line.rsplit(' ').next()?.parse().ok()
 }
 
-/// Whether it runs, how many tables run, how many are unpublished, and the problems of that kind. Absent counts as 0.
+/// Returns whether replication is running, the numbers of running and of unpublished tables, and the number of `table-unpublished` problems. A missing series counts as 0.
 fn summary(metrics: &str) -> [f64; 4] {
     [
         value(metrics, "untorn_replication_state", &[("state", "running")]),
@@ -21,9 +21,9 @@ fn summary(metrics: &str) -> [f64; 4] {
     .map(Option::unwrap_or_default)
 }
 
-async fn until_metrics(site: &Site, what: &str, wanted: impl Fn(&str) -> bool) {
-    // No answer is not an answer without a gauge.
-    site.daemon.until(what, || Some(site.daemon.metrics()).filter(|text| !text.is_empty() && wanted(text))).await;
+async fn until_metrics(site: &Site, what: &str, predicate: impl Fn(&str) -> bool) {
+    // A failed scrape must not be mistaken for a response without the gauge.
+    site.daemon.until(what, || Some(site.daemon.metrics()).filter(|text| !text.is_empty() && predicate(text))).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

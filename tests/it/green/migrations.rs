@@ -5,7 +5,7 @@ use super::site::{Site, until_true};
 use super::status::states_of;
 use crate::support::postgres::execute;
 
-/// The replica starts with these tables, and creates or adds what comes later.
+/// Starts a site whose replica has these tables and creates later tables and columns itself.
 async fn running_site(replica: Replica, tables: &str, at_source: &str) -> Site {
     let mut site = Site::new(Setup { follows_schema: true, ..Setup::new(replica) }).await;
     site.everywhere(tables).await;
@@ -27,7 +27,7 @@ async fn nothing_is_written_to_a_new_table_or_column(replica: Replica) {
 
     site.at_source("ALTER TABLE pages ADD heading text").await;
     site.green("a column without a default").await;
-    // The comparison takes an absent column of an embedded replica for NULL.
+    // The comparison treats a column that an embedded replica lacks as NULL, so check it explicitly.
     let row: serde_json::Value =
         serde_json::from_str(&site.daemon.scan("public.pages", "safe", "json").unwrap()).unwrap();
     assert_eq!(row, serde_json::json!({"id": 1, "heading": null}));
@@ -81,7 +81,7 @@ async fn a_table_is_created_again_with_another_key() {
     site.green("the replica was busy with older changes").await;
 }
 
-/// untorn has followed each of these at the source when it is run at the replica, where it then spoils rows that were right.
+/// Each migration runs on the replica after untorn has already replicated its effect, so it corrupts rows that were correct.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_migration_is_run_at_the_replica_afterwards() {
     let mut site = Site::new(Setup::new(Replica::Postgres)).await;

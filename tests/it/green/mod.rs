@@ -1,6 +1,6 @@
 //! A green status means that both sides are equal, and every other status has a remedy that leads back to green.
 
-/// Makes two tests of `async fn NAME(replica: Replica)`, one for each kind of replica.
+/// Generates two tests from `async fn NAME(replica: Replica)`, one for each kind of replica.
 macro_rules! on_both_replicas {
     ($name:ident) => {
         mod $name {

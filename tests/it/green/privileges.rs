@@ -1,4 +1,4 @@
-//! A role lacks a right, at a source or at the replica.
+//! A role lacks a privilege on a source or on the replica.
 
 use super::setup::{Replica, Setup, WRITER_ROLE};
 use super::site::Site;
@@ -24,7 +24,7 @@ async fn the_source_role_may_not_read(replica: Replica) {
 
     // A column with a default needs a new copy, which is refused.
     site.at_source("REVOKE SELECT ON teams FROM reader; ALTER TABLE teams ADD seats int DEFAULT 5").await;
-    site.trouble("source-privilege", Some("public.teams")).await;
+    site.until_problem("source-privilege", Some("public.teams")).await;
     site.assert_wait_fails();
     site.fix("source-privilege", "public.teams").await;
 
@@ -68,14 +68,14 @@ async fn the_replica_role_may_not_write() {
         "CREATE SCHEMA depot; CREATE TABLE depot.bins (id int PRIMARY KEY); INSERT INTO depot.bins VALUES (1)",
     )
     .await;
-    let trouble = site.trouble("replica-privilege", Some("depot.bins")).await;
-    site.follow(&trouble).await;
+    let problem = site.until_problem("replica-privilege", Some("depot.bins")).await;
+    site.apply_remedy(&problem).await;
     site.fix("table-missing", "depot.bins").await;
 
-    // The server names the table in its message only, and the remedy is the role's.
+    // The server names the table only in its message text, and the remedy applies to the role.
     site.at_replica("ALTER TABLE shop.items ENABLE ROW LEVEL SECURITY").await;
     site.at_source("UPDATE shop.items SET n = 1").await;
-    let trouble = site.trouble("replica-privilege", None).await;
-    site.follow(&trouble).await;
+    let problem = site.until_problem("replica-privilege", None).await;
+    site.apply_remedy(&problem).await;
     site.green("after BYPASSRLS").await;
 }

@@ -25,24 +25,24 @@ async fn a_table_leaves_the_publication(replica: Replica) {
          DROP TABLE bills; ALTER TABLE shadow RENAME TO bills",
     )
     .await;
-    site.trouble("table-unpublished", Some("public.bills")).await;
+    site.until_problem("table-unpublished", Some("public.bills")).await;
     site.restart();
-    site.trouble("table-unpublished", Some("public.bills")).await;
+    site.until_problem("table-unpublished", Some("public.bills")).await;
     assert_eq!(states_of(&site.daemon.status().unwrap(), "public.bills"), ["unpublished"]);
     site.fix("table-unpublished", "public.bills").await;
     assert_eq!(states_of(&site.daemon.status().unwrap(), "public.bills"), ["running"]);
 
     site.at_source("ALTER PUBLICATION untorn DROP TABLE drafts").await;
-    site.trouble("table-unpublished", Some("public.drafts")).await;
+    site.until_problem("table-unpublished", Some("public.drafts")).await;
     site.run(&["skip", "--table", "public.drafts"]);
     site.green("its removal is accepted").await;
     site.restart();
     site.green("it stays accepted").await;
 }
 
-/// The publication is read before the stream comes to the table's last change.
+/// The publication is read before the stream reaches the table's last change.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_table_leaves_the_publication_behind_a_backlog() {
+async fn a_table_leaves_the_publication_after_a_backlog() {
     let mut site = Site::new(Setup::new(Replica::Embedded)).await;
     site.at_source("CREATE TABLE bills (id int PRIMARY KEY); CREATE TABLE bulk (id int PRIMARY KEY)").await;
     site.at_source("CREATE PUBLICATION untorn FOR TABLE bills, bulk").await;
@@ -54,8 +54,8 @@ async fn a_table_leaves_the_publication_behind_a_backlog() {
     site.at_source("TRUNCATE bulk; INSERT INTO bills VALUES (1)").await;
     site.at_source("ALTER PUBLICATION untorn DROP TABLE bills").await;
     site.start();
-    site.trouble("table-unpublished", Some("public.bills")).await;
-    let waited = site.daemon.ask(&["status", "--wait", "--timeout", "10s"]);
+    site.until_problem("table-unpublished", Some("public.bills")).await;
+    let waited = site.daemon.admin_command(&["status", "--wait", "--timeout", "10s"]);
     assert_eq!(waited.status.code(), Some(1), "{waited:?}");
     site.fix("table-unpublished", "public.bills").await;
 }
@@ -70,7 +70,7 @@ async fn the_publication_is_restricted_to_inserts(replica: Replica) {
 
     site.at_source("ALTER PUBLICATION untorn SET (publish = 'insert')").await;
     site.at_source("UPDATE stock SET n = 1; DELETE FROM stock WHERE id = 2; INSERT INTO stock VALUES (3, 0)").await;
-    site.trouble("publication-restricted", None).await;
+    site.until_problem("publication-restricted", None).await;
     site.restart();
     site.fix_all("publication-restricted").await;
 }
@@ -113,13 +113,13 @@ async fn a_table_of_one_of_two_sources_comes_back(replica: Replica) {
     site.at_source("DROP TABLE totals").await;
     match replica {
         Replica::Embedded => site.green("it is dropped").await,
-        Replica::Postgres => drop(site.trouble("table-dropped", Some("public.totals")).await),
+        Replica::Postgres => drop(site.until_problem("table-dropped", Some("public.totals")).await),
     }
     site.at_source(&create(4)).await;
     site.green("it is created again after untorn saw the drop").await;
 
     site.at_source("ALTER PUBLICATION untorn DROP TABLE totals").await;
-    site.trouble("table-unpublished", Some("public.totals")).await;
+    site.until_problem("table-unpublished", Some("public.totals")).await;
     site.at_source("UPDATE totals SET id = 5; ALTER PUBLICATION untorn ADD TABLE totals").await;
     site.green("it is published again").await;
 }

@@ -7,22 +7,22 @@ use crate::support::postgres::execute;
 use serde_json::Value;
 use std::time::Duration;
 
-/// Whoever runs a failed statement in place of a remedy changes rows behind untorn's back.
-fn assert_writes_no_rows(trouble: &Value) {
+/// Asserts that the remedy is not the failed statement: an operator who ran that would change rows without untorn's knowledge.
+fn assert_writes_no_rows(problem: &Value) {
     let writes = regex::Regex::new(r"(?im)(^|;)\s*(INSERT|UPDATE|DELETE|TRUNCATE|COPY|MERGE|WITH)\b").unwrap();
-    assert!(!writes.is_match(trouble["sql"].as_str().unwrap_or_default()), "{trouble:#}");
+    assert!(!writes.is_match(problem["sql"].as_str().unwrap_or_default()), "{problem:#}");
 }
 
 async fn refused(site: &Site, table: &str) -> Value {
-    let trouble = site.trouble("row-refused", Some(table)).await;
-    assert_writes_no_rows(&trouble);
-    trouble
+    let problem = site.until_problem("row-refused", Some(table)).await;
+    assert_writes_no_rows(&problem);
+    problem
 }
 
 async fn fix_refused(site: &mut Site, table: &str) {
-    let trouble = refused(site, table).await;
-    site.follow(&trouble).await;
-    site.green(&format!("after {trouble:#}")).await;
+    let problem = refused(site, table).await;
+    site.apply_remedy(&problem).await;
+    site.green(&format!("after {problem:#}")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -45,7 +45,7 @@ async fn a_value_does_not_fit() {
     site.at_source("ALTER TABLE codes ALTER code TYPE varchar(9); INSERT INTO codes VALUES (1, 'abcdef')").await;
     fix_refused(&mut site, "public.codes").await;
 
-    // PostgreSQL cuts trailing blanks off without an error.
+    // PostgreSQL truncates trailing spaces without an error.
     site.at_source("ALTER TABLE padded ALTER code TYPE varchar(9); INSERT INTO padded VALUES (1, 'abc   ')").await;
     fix_refused(&mut site, "public.padded").await;
 }
@@ -69,8 +69,8 @@ async fn a_constraint_of_the_replica_is_in_the_way() {
 
     site.at_source("ALTER TABLE carts DROP CONSTRAINT carts_pkey, ADD PRIMARY KEY (shop, id)").await;
     site.at_source("INSERT INTO carts VALUES (1, 2)").await;
-    let trouble = site.trouble("key-missing", Some("public.carts")).await;
-    site.follow(&trouble).await;
+    let problem = site.until_problem("key-missing", Some("public.carts")).await;
+    site.apply_remedy(&problem).await;
     // That remedy may have dropped the old key as well.
     if site
         .replica()
@@ -97,11 +97,11 @@ async fn one_of_two_sources_truncates() {
     site.start();
     site.green("the first copy").await;
 
-    // The skipped transaction writes another table, too, which must not be left short.
+    // The skipped transaction also writes another table, which must not be left incomplete.
     site.at_source("TRUNCATE hits; INSERT INTO hits VALUES (3); INSERT INTO purges VALUES (1)").await;
-    let trouble = site.trouble("shared-truncate", Some("public.hits")).await;
-    assert_writes_no_rows(&trouble);
-    site.follow(&trouble).await;
+    let problem = site.until_problem("shared-truncate", Some("public.hits")).await;
+    assert_writes_no_rows(&problem);
+    site.apply_remedy(&problem).await;
     site.fix("transaction-skipped", "public.purges").await;
     assert_eq!(site.replica().execute("SELECT id FROM hits ORDER BY id").await, ["3", "11", "12"]);
 }
@@ -120,15 +120,15 @@ async fn a_skipped_transaction_leaves_its_tables_incomplete() {
     site.green("the first copy").await;
 
     site.at_source("INSERT INTO orders VALUES (1); INSERT INTO lines VALUES (10)").await;
-    let trouble = refused(&site, "public.lines").await;
-    let transaction = regex::Regex::new(r"\bx\d+\b").unwrap().find(trouble["text"].as_str().unwrap());
+    let problem = refused(&site, "public.lines").await;
+    let transaction = regex::Regex::new(r"\bx\d+\b").unwrap().find(problem["text"].as_str().unwrap());
     site.run(&["skip", transaction.expect("the transaction's name").as_str()]);
-    site.trouble("transaction-skipped", None).await;
+    site.until_problem("transaction-skipped", None).await;
     site.at_replica("ALTER TABLE lines DROP CONSTRAINT few").await;
 
     site.restart();
-    let wanted = [("public.orders", "incomplete"), ("public.lines", "incomplete"), ("public.others", "running")];
-    let has_states = |status: &Value| wanted.iter().all(|(table, state)| states_of(status, table) == [*state]);
+    let expected = [("public.orders", "incomplete"), ("public.lines", "incomplete"), ("public.others", "running")];
+    let has_states = |status: &Value| expected.iter().all(|(table, state)| states_of(status, table) == [*state]);
     site.until("only the transaction's tables are incomplete", |status| has_states(status).then_some(())).await;
     site.assert_wait_fails();
     site.fix_all("transaction-skipped").await;
@@ -152,10 +152,10 @@ async fn the_first_copy_is_refused_while_commits_keep_coming() {
     };
     site.start();
     let load = tokio::spawn(load);
-    let trouble = refused(&site, "public.stock").await;
+    let problem = refused(&site, "public.stock").await;
     load.abort();
     load.await.unwrap_err();
-    site.follow(&trouble).await;
+    site.apply_remedy(&problem).await;
     // The last INSERT may still be running.
     until_true(&site.sources[0], "SELECT count(*) = 0 FROM pg_stat_activity WHERE query LIKE 'INSERT INTO ticks%'")
         .await;

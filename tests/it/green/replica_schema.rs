@@ -1,4 +1,4 @@
-//! A PostgreSQL replica lacks something that the source has, or has something in the way.
+//! A PostgreSQL replica lacks something that the source has, or has something that conflicts with it.
 
 use super::setup::{Replica, Setup};
 use super::site::Site;
@@ -144,7 +144,7 @@ async fn a_partition_of_a_published_root_is_unlogged() {
     site.green("the first copy").await;
 
     site.at_source("ALTER TABLE visits_1 SET UNLOGGED").await;
-    site.trouble("table-unpublished", Some("public.visits")).await;
+    site.until_problem("table-unpublished", Some("public.visits")).await;
     site.at_source("INSERT INTO visits VALUES (1)").await;
     site.fix("table-unpublished", "public.visits").await;
 }

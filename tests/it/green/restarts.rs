@@ -1,13 +1,13 @@
-//! A source that restarts or crashes has not gone back in time, although its slot may have.
+//! A source that restarts or crashes must not be reported as rewound, although its slot may have moved back.
 
 use super::setup::{Replica, Setup};
 use super::site::{Site, until_true};
 
-/// Large enough to be streamed before its end.
+/// Large enough to be streamed before it commits.
 const LARGE: &str = "INSERT INTO entries (note) SELECT md5(n::text) FROM generate_series(1, 1000) n";
 const SMALL: &str = "INSERT INTO entries (note) VALUES ('small')";
 
-/// What a source may have done last. Each string is sent by itself.
+/// Returns the kinds of last transaction that a source may have run. Each string is sent separately.
 fn last_transactions() -> Vec<Vec<String>> {
     let prepared = |sql: &str| format!("BEGIN; {sql}; PREPARE TRANSACTION 'last'");
     let (commit, roll_back) = ("COMMIT PREPARED 'last'".to_owned(), "ROLLBACK PREPARED 'last'".to_owned());
@@ -43,8 +43,8 @@ async fn run_and_replicate(site: &Site, statements: &[String]) {
     site.green(&format!("{statements:?}")).await;
 }
 
-/// A stream that raised the alarm would never bring this row.
-async fn assert_goes_on(site: &Site, case: &str) {
+/// Asserts that the stream still runs: one that had stopped with an alarm would never deliver this row.
+async fn assert_still_replicates(site: &Site, case: &str) {
     site.at_source(SMALL).await;
     site.green(case).await;
 }
@@ -56,9 +56,9 @@ async fn a_crash_after_any_transaction_is_no_alarm() {
         run_and_replicate(&site, &statements).await;
         site.sources[0].kill();
         site.sources[0].start_server().await;
-        // Only saves the wait for the next attempt.
-        site.daemon.ask(&["retry"]);
-        assert_goes_on(&site, &format!("a crash after {statements:?}")).await;
+        // This only avoids waiting for the next attempt.
+        site.daemon.admin_command(&["retry"]);
+        assert_still_replicates(&site, &format!("a crash after {statements:?}")).await;
     }
 }
 
@@ -70,21 +70,21 @@ async fn a_restart_of_both_after_any_transaction_is_no_alarm() {
         site.stop();
         site.sources[0].restart().await;
         site.start();
-        assert_goes_on(&site, &format!("a restart after {statements:?}")).await;
+        assert_still_replicates(&site, &format!("a restart after {statements:?}")).await;
     }
 }
 
 on_both_replicas!(a_crash_under_load_is_no_alarm);
 async fn a_crash_under_load_is_no_alarm(replica: Replica) {
     let mut site = running_site(replica).await;
-    let script = site.sources[0].socket_folder().join("load.sql");
+    let script = site.sources[0].socket_dir().join("load.sql");
     std::fs::write(&script, format!("{SMALL};\nINSERT INTO scratch VALUES (1);\nBEGIN;\n{SMALL};\nROLLBACK;\n"))
         .unwrap();
     for round in 0..4 {
         let source = &mut site.sources[0];
-        let wanted = source.execute("SELECT count(*) + 50 FROM entries").await.remove(0);
+        let target = source.execute("SELECT count(*) + 50 FROM entries").await.remove(0);
         let _load = source.pgbench(&["-n", "-c", "2", "-R", "100", "-T", "600", "-f", script.to_str().unwrap()]);
-        until_true(source, &format!("SELECT count(*) >= {wanted} FROM entries")).await;
+        until_true(source, &format!("SELECT count(*) >= {target} FROM entries")).await;
         if round % 2 == 0 {
             source.kill();
         } else {
@@ -95,7 +95,7 @@ async fn a_crash_under_load_is_no_alarm(replica: Replica) {
             site.start();
         }
         site.sources[0].start_server().await;
-        site.daemon.ask(&["retry"]);
-        assert_goes_on(&site, &format!("round {round}")).await;
+        site.daemon.admin_command(&["retry"]);
+        assert_still_replicates(&site, &format!("round {round}")).await;
     }
 }

@@ -1,11 +1,11 @@
-//! A source goes back in time, and keeps its slot.
+//! A source is rewound to an earlier state, and keeps its slot.
 
 use super::setup::{Replica, Setup, WRITER_ROLE};
 use super::site::{Site, until_true};
 use crate::support::postgres::Postgres;
 use std::process::Command;
 
-/// The site is not started.
+/// Creates the site without starting its daemon.
 async fn new_site(replica: Replica) -> Site {
     let site = Site::new(Setup { replica_role: "writer", ..Setup::new(replica) }).await;
     site.everywhere("CREATE TABLE entries (id int PRIMARY KEY)").await;
@@ -29,15 +29,15 @@ async fn running_site(replica: Replica) -> Site {
 async fn take_image(server: &mut Postgres) {
     server.stop();
     let mut copy = Command::new("cp");
-    assert!(copy.args(["-a", "data", "image"]).current_dir(server.socket_folder()).status().unwrap().success());
+    assert!(copy.args(["-a", "data", "image"]).current_dir(server.socket_dir()).status().unwrap().success());
     server.start_server().await;
 }
 
 async fn restore_image(server: &mut Postgres) {
     server.stop();
-    let data = server.socket_folder().join("data");
+    let data = server.socket_dir().join("data");
     std::fs::remove_dir_all(&data).unwrap();
-    std::fs::rename(server.socket_folder().join("image"), data).unwrap();
+    std::fs::rename(server.socket_dir().join("image"), data).unwrap();
     server.start_server().await;
 }
 
@@ -45,7 +45,7 @@ async fn flushed(server: &Postgres) -> String {
     server.execute("SELECT pg_current_wal_flush_lsn()").await.remove(0)
 }
 
-/// Writes WAL of which nothing is published.
+/// Writes WAL that contains no published changes.
 async fn write_filler(server: &Postgres) {
     server.execute("INSERT INTO unpublished SELECT md5(n::text) FROM generate_series(1, 3000) n").await;
 }
@@ -57,10 +57,10 @@ async fn write_past(server: &Postgres, position: &str) {
 }
 
 async fn assert_copied_again(site: &mut Site) {
-    let trouble = site.trouble("source-rewound", None).await;
-    assert_eq!(trouble["server"], "shard-a");
-    site.follow(&trouble).await;
-    site.green(&format!("after {trouble:#}")).await;
+    let problem = site.until_problem("source-rewound", None).await;
+    assert_eq!(problem["server"], "shard-a");
+    site.apply_remedy(&problem).await;
+    site.green(&format!("after {problem:#}")).await;
     site.at_source("INSERT INTO entries VALUES (100)").await;
     site.restart();
     site.green("the stop is lifted for good").await;
@@ -75,14 +75,14 @@ async fn the_stop_outlasts_new_wal_and_a_restart(replica: Replica) {
     site.green("a commit that will be lost").await;
     let position = flushed(&site.sources[0]).await;
     restore_image(&mut site.sources[0]).await;
-    site.trouble("source-rewound", None).await;
+    site.until_problem("source-rewound", None).await;
 
     site.at_source("INSERT INTO entries VALUES (3)").await;
     write_past(&site.sources[0], &position).await;
     site.at_source("INSERT INTO entries VALUES (4)").await;
-    site.daemon.ask(&["retry"]);
+    site.daemon.admin_command(&["retry"]);
     site.assert_wait_fails();
-    site.trouble("source-rewound", None).await;
+    site.until_problem("source-rewound", None).await;
     site.daemon.kill();
     site.start();
     assert_copied_again(&mut site).await;
@@ -106,7 +106,7 @@ async fn commits_were_lost_while_untorn_was_stopped(replica: Replica) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_was_lost_but_new_commits_lie_below_the_position() {
+async fn nothing_was_lost_but_new_commits_precede_the_position() {
     let mut site = running_site(Replica::Embedded).await;
     site.at_source("INSERT INTO entries VALUES (2)").await;
     site.green("the last commit, which the image has").await;
@@ -137,7 +137,7 @@ async fn two_promotions_choose_the_same_timeline() {
     site.start();
     site.green("the first copy").await;
     site.stop();
-    // A primary that shuts down sends its standbys everything first.
+    // A primary that shuts down first sends all its WAL to its standbys.
     site.sources[0].stop();
     for standby in &mut standbys {
         standby.stop();

@@ -6,7 +6,7 @@ use crate::support::postgres::Postgres;
 pub const SOURCE_NAMES: [&str; 2] = ["shard-a", "shard-b"];
 pub const REPLICA_NAME: &str = "reports";
 
-/// The role of the manual, which owns nothing at the replica but its schema. Rights on tables are granted separately.
+/// Creates the role that the manual describes, which owns only its schema on the replica. Table privileges are granted separately.
 pub const WRITER_ROLE: &str = "CREATE ROLE writer LOGIN; CREATE SCHEMA untorn AUTHORIZATION writer;
     GRANT SET ON PARAMETER session_replication_role TO writer";
 
@@ -21,13 +21,13 @@ pub struct Setup {
     pub sources: usize,
     pub source_role: &'static str,
     pub replica_role: &'static str,
-    /// More keys of `[source]`.
+    /// Additional keys for `[source]`.
     pub source_keys: &'static str,
-    /// More keys of `[replica]`.
+    /// Additional keys for `[replica]`.
     pub replica_keys: &'static str,
     /// A published table that is not replicated.
     pub excluded: Option<&'static str>,
-    /// A PostgreSQL replica creates the tables and adds the columns that it lacks.
+    /// Whether a PostgreSQL replica creates missing tables and adds missing columns.
     pub follows_schema: bool,
 }
 

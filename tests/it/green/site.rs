@@ -1,19 +1,19 @@
-//! Source servers, a replica and a daemon, and what an operator does with them.
+//! A test installation of source servers, a replica and a daemon, and an operator's actions on it.
 
 use super::equality::differences;
 use super::setup::{REPLICA_NAME, Replica, SOURCE_NAMES, Setup};
-use super::status::{assert_not_green, is_green, troubles};
+use super::status::{assert_not_green, is_green, problems};
 use crate::support::daemon::Daemon;
 use crate::support::postgres::Postgres;
 use crate::support::remedy;
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
-/// Only bounds a test that fails.
+/// Only limits how long a failing test runs.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub struct Site {
-    // First, so that it ends before its servers do.
+    // Declared first, so that the daemon is dropped before its servers.
     pub daemon: Daemon,
     pub sources: Vec<Postgres>,
     replica: Option<Postgres>,
@@ -56,7 +56,7 @@ impl Site {
         self.at_sources(sql).await;
     }
 
-    /// Starts the daemon, configured for the servers that the site has now.
+    /// Starts the daemon, configured for the site's current servers.
     pub fn start(&mut self) {
         self.daemon.reconfigure(&self.setup.sections(&self.sources, self.replica.as_ref()));
         self.daemon.start();
@@ -73,66 +73,66 @@ impl Site {
 
     /// Runs a command that must succeed.
     pub fn run(&self, arguments: &[&str]) {
-        let output = self.daemon.ask(arguments);
+        let output = self.daemon.admin_command(arguments);
         assert!(output.status.success(), "{arguments:?}: {output:?}");
     }
 
-    /// Waits by `status --wait`, and then compares both sides once: when it returns they must be equal.
+    /// Waits with `status --wait` and then compares both sides once: they must be equal as soon as it returns.
     pub async fn green(&self, case: &str) {
         self.daemon.until("the daemon answers", || self.daemon.status()).await;
-        let waited = self.daemon.ask(&["status", "--wait", "--timeout", &format!("{}s", TIMEOUT.as_secs())]);
+        let waited = self.daemon.admin_command(&["status", "--wait", "--timeout", &format!("{}s", TIMEOUT.as_secs())]);
         assert!(waited.status.success(), "{case}: never green\n{}", self.status_text());
         let found = differences(&self.sources, &self.daemon, self.replica.as_ref(), self.setup.excluded).await;
         assert!(found.is_empty(), "{case}: green, but {found:#?}\n{}", self.status_text());
         self.until(&format!("{case}: no trouble is left"), |status| is_green(status).then_some(())).await;
     }
 
-    /// `status --wait` gives up. A slow machine can only make this pass, never fail.
+    /// Asserts that `status --wait` times out. A slow machine can only make this pass, never fail.
     pub fn assert_wait_fails(&self) {
-        let waited = self.daemon.ask(&["status", "--wait", "--timeout", "3s"]);
+        let waited = self.daemon.admin_command(&["status", "--wait", "--timeout", "3s"]);
         assert_eq!(waited.status.code(), Some(1), "{}", self.status_text());
     }
 
-    /// Waits for a trouble of this kind, and checks that the status which has it is not green.
-    pub async fn trouble(&self, kind: &str, table: Option<&str>) -> Value {
-        let fits = |trouble: &&Value| trouble["kind"] == kind && table.is_none_or(|table| trouble["table"] == table);
+    /// Waits for a problem of this kind, and checks that the status that reports it is not green.
+    pub async fn until_problem(&self, kind: &str, table: Option<&str>) -> Value {
+        let is_match = |problem: &&Value| problem["kind"] == kind && table.is_none_or(|table| problem["table"] == table);
         // A type's definition is added once the source's catalog has been read.
-        let fits = |trouble: &&Value| fits(trouble) && (kind != "type-missing" || remedy::is_actionable(trouble));
+        let is_match = |problem: &&Value| is_match(problem) && (kind != "type-missing" || remedy::is_actionable(problem));
         self.until(&format!("a trouble {kind} of {table:?}"), |status| {
-            let trouble = troubles(status).iter().find(fits)?;
-            assert_not_green(status, trouble);
-            Some(trouble.clone())
+            let problem = problems(status).iter().find(is_match)?;
+            assert_not_green(status, problem);
+            Some(problem.clone())
         })
         .await
     }
 
-    /// Does exactly what the trouble prints.
-    pub async fn follow(&mut self, trouble: &Value) {
-        assert!(remedy::is_actionable(trouble), "neither SQL nor a command: {trouble:#}");
+    /// Applies the problem's remedy exactly as printed.
+    pub async fn apply_remedy(&mut self, problem: &Value) {
+        assert!(remedy::is_actionable(problem), "neither SQL nor a command: {problem:#}");
         let mut servers: Vec<_> = SOURCE_NAMES.into_iter().zip(&self.sources).collect();
         servers.extend(self.replica.iter().map(|server| (REPLICA_NAME, server)));
-        if let Err(error) = remedy::follow(&mut self.daemon, &servers, trouble).await {
-            panic!("the remedy fails: {error}\n{trouble:#}");
+        if let Err(error) = remedy::follow(&mut self.daemon, &servers, problem).await {
+            panic!("the remedy fails: {error}\n{problem:#}");
         }
     }
 
-    /// Waits for a trouble of this table, follows it, and requires that this alone leads to green.
+    /// Waits for a problem with this table, applies its remedy, and asserts that this alone leads to green.
     pub async fn fix(&mut self, kind: &str, table: &str) {
-        let trouble = self.trouble(kind, Some(table)).await;
-        self.follow(&trouble).await;
-        self.green(&format!("after {trouble:#}")).await;
+        let problem = self.until_problem(kind, Some(table)).await;
+        self.apply_remedy(&problem).await;
+        self.green(&format!("after {problem:#}")).await;
     }
 
-    /// As [`Self::fix`] for several tables, whose troubles may be reported together or one after the other.
+    /// Like [`Self::fix`], for several tables whose problems may be reported together or one after the other.
     pub async fn fix_all(&mut self, kind: &str) {
         let mut followed: Vec<Value> = Vec::new();
-        let mut next = Some(self.trouble(kind, None).await);
-        while let Some(trouble) = next {
-            self.follow(&trouble).await;
-            followed.push(trouble);
-            let is_new = |trouble: &&Value| followed.iter().all(|old| old["table"] != trouble["table"]);
+        let mut next = Some(self.until_problem(kind, None).await);
+        while let Some(problem) = next {
+            self.apply_remedy(&problem).await;
+            followed.push(problem);
+            let is_new = |problem: &&Value| followed.iter().all(|old| old["table"] != problem["table"]);
             let next_or_green = |status: &Value| {
-                let found = troubles(status).iter().filter(is_new).find(|trouble| trouble["kind"] == kind);
+                let found = problems(status).iter().filter(is_new).find(|problem| problem["kind"] == kind);
                 (found.is_some() || is_green(status)).then(|| found.cloned())
             };
             next = self.until(&format!("another {kind} or green, after {followed:#?}"), next_or_green).await;
@@ -140,16 +140,16 @@ impl Site {
         self.green(&format!("after {followed:#?}")).await;
     }
 
-    /// Waits until the status has an answer.
-    pub async fn until<T>(&self, what: &str, answer: impl Fn(&Value) -> Option<T>) -> T {
-        let begun = Instant::now();
+    /// Polls the status until `probe` returns `Some`.
+    pub async fn until<T>(&self, what: &str, probe: impl Fn(&Value) -> Option<T>) -> T {
+        let started_at = Instant::now();
         loop {
-            let asked = Instant::now();
-            if let Some(answer) = self.daemon.status().as_ref().and_then(&answer) {
-                return answer;
+            let polled_at = Instant::now();
+            if let Some(value) = self.daemon.status().as_ref().and_then(&probe) {
+                return value;
             }
-            assert!(begun.elapsed() < TIMEOUT, "never: {what}\n{}", self.status_text());
-            crate::support::pace::ask_later(begun, asked).await;
+            assert!(started_at.elapsed() < TIMEOUT, "never: {what}\n{}", self.status_text());
+            crate::support::pace::back_off(started_at, polled_at).await;
         }
     }
 
@@ -161,11 +161,11 @@ impl Site {
     }
 }
 
-/// Waits until a query answers true.
+/// Waits until a query returns true.
 pub async fn until_true(server: &Postgres, query: &str) {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     while server.execute(query).await != ["t"] {
-        assert!(begun.elapsed() < TIMEOUT, "never: {query}");
+        assert!(started_at.elapsed() < TIMEOUT, "never: {query}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }

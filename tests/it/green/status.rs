@@ -1,33 +1,33 @@
-//! Reads the object of `status --format json`.
+//! Helpers that read the output of `status --format json`.
 
 use crate::support::remedy::is_actionable;
 use serde_json::Value;
 
-pub fn troubles(status: &Value) -> &[Value] {
+pub fn problems(status: &Value) -> &[Value] {
     status["replication"]["troubles"].as_array().expect("a list of troubles")
 }
 
-/// The states of a table, one for each stream that has it.
+/// Returns a table's state in each stream that carries it.
 pub fn states_of<'a>(status: &'a Value, table: &str) -> Vec<&'a str> {
     tables(status).filter(|found| found["name"] == table).filter_map(|found| found["state"].as_str()).collect()
 }
 
-/// Whether replication runs without a trouble. If it says that it runs, so must every table.
+/// Whether replication runs without problems. Also asserts that every table is running if replication is.
 pub fn is_green(status: &Value) -> bool {
     let runs = status["replication"]["state"] == "running";
     assert!(!runs || tables(status).all(|table| table["state"] == "running"), "{status:#}");
-    runs && troubles(status).is_empty()
+    runs && problems(status).is_empty()
 }
 
-/// A status that has this trouble is not green, and the trouble says what is wrong and what to do.
-pub fn assert_not_green(status: &Value, trouble: &Value) {
+/// Asserts that a status with this problem is not green, and that the problem has a description and a remedy.
+pub fn assert_not_green(status: &Value, problem: &Value) {
     assert_ne!(status["replication"]["state"], "running", "{status:#}");
     for field in ["text", "message"] {
-        assert!(trouble[field].as_str().is_some_and(|text| !text.is_empty()), "no {field}: {trouble:#}");
+        assert!(problem[field].as_str().is_some_and(|text| !text.is_empty()), "no {field}: {problem:#}");
     }
-    assert!(trouble["remedy"].is_string() || is_actionable(trouble), "no remedy: {trouble:#}");
-    assert_eq!(trouble["sql"].is_string(), trouble["sql_server"].is_string(), "{trouble:#}");
-    if let Some(table) = trouble["table"].as_str() {
+    assert!(problem["remedy"].is_string() || is_actionable(problem), "no remedy: {problem:#}");
+    assert_eq!(problem["sql"].is_string(), problem["sql_server"].is_string(), "{problem:#}");
+    if let Some(table) = problem["table"].as_str() {
         let states = states_of(status, table);
         assert!(states.is_empty() || states.iter().any(|state| *state != "running"), "{table} runs: {status:#}");
     }

@@ -1,15 +1,15 @@
-//! The replica shows only a part of a transaction, and says so until an operator has taken note.
+//! Only part of a transaction is visible on the replica, and the status reports that until an operator dismisses it.
 
 use super::setup::{Replica, Setup};
 use super::site::Site;
 
 async fn stays_until_dismissed(site: &mut Site, transaction: &str) {
-    site.trouble("transaction-incomplete", None).await;
+    site.until_problem("transaction-incomplete", None).await;
     site.restart();
-    let trouble = site.trouble("transaction-incomplete", None).await;
-    assert!(trouble["message"].as_str().unwrap().contains(transaction), "{trouble:#}");
+    let problem = site.until_problem("transaction-incomplete", None).await;
+    assert!(problem["message"].as_str().unwrap().contains(transaction), "{problem:#}");
     site.assert_wait_fails();
-    site.follow(&trouble).await;
+    site.apply_remedy(&problem).await;
     site.green("it is dismissed").await;
     site.restart();
     site.green("it stays dismissed").await;
@@ -42,7 +42,7 @@ async fn a_removed_server_had_a_part(replica: Replica) {
 
     for (source, id) in site.sources.iter().zip([1, 11]) {
         source.execute(&format!("BEGIN; INSERT INTO accounts VALUES ({id}, 5); PREPARE TRANSACTION 'pay-7'")).await;
-        // Once this later row is shown, untorn has the part.
+        // Once this later row is visible, untorn has received the prepared branch.
         source.execute(&format!("INSERT INTO accounts VALUES ({id} + 1, 0)")).await;
     }
     site.green("both parts are prepared").await;

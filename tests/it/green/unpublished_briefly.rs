@@ -3,7 +3,7 @@
 use super::setup::{Replica, Setup};
 use super::site::Site;
 
-/// What takes `shop.stock` away, its name meanwhile, and what brings it back.
+/// Each case is the statement that unpublishes `shop.stock`, the table's name in the meantime, and the statement that undoes it.
 const ABSENCES: [(&str, &str, &str); 5] = [
     ("ALTER TABLE shop.stock SET SCHEMA staging", "staging.stock", "ALTER TABLE staging.stock SET SCHEMA shop"),
     ("ALTER TABLE shop.stock SET UNLOGGED", "shop.stock", "ALTER TABLE shop.stock SET LOGGED"),
@@ -39,23 +39,23 @@ fn changes(table: &str) -> String {
 on_both_replicas!(within_one_transaction);
 async fn within_one_transaction(replica: Replica) {
     let site = running_site(replica).await;
-    for (away, name, back) in ABSENCES {
-        // No catalog check can see the table while it is away.
-        site.at_source(&format!("BEGIN; {away}; {}; {back}; COMMIT", changes(name))).await;
-        site.green(away).await;
+    for (unpublish, name, republish) in ABSENCES {
+        // No catalog check can observe the table while it is unpublished.
+        site.at_source(&format!("BEGIN; {unpublish}; {}; {republish}; COMMIT", changes(name))).await;
+        site.green(unpublish).await;
     }
 }
 
 on_both_replicas!(while_untorn_is_stopped);
 async fn while_untorn_is_stopped(replica: Replica) {
     let mut site = running_site(replica).await;
-    for (away, name, back) in ABSENCES {
+    for (unpublish, name, republish) in ABSENCES {
         site.stop();
-        for sql in [away, &changes(name), back] {
+        for sql in [unpublish, &changes(name), republish] {
             site.at_source(sql).await;
         }
         site.start();
-        site.green(away).await;
+        site.green(unpublish).await;
     }
 }
 

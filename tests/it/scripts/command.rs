@@ -1,45 +1,46 @@
-//! The commands of the scripts.
+//! The commands of the scenario scripts.
 //!
 //! ```text
 //! open ordered: streams a b, tablets r0 r1[, clock-skew 10][, without-gate][, read-directly][, started][, window 2][, held 4][, parts-within 2]
-//! a: RECORD; RECORD; ...      one report of stream a; each record takes the next position, 1, 2, 3, ...
+//! a: RECORD; RECORD; ...      one report of stream a; each record gets the next position, 1, 2, 3, ...
 //! a#1: ...                    the same from the puller with epoch 1
-//! a again | a gap             the last report once more, one that leaves something out
-//! slot a 0 [of t@7 u]         a slot stands; its snapshot holds these tables, whose copies begin (t@7: relation 7)
-//! look a at 9: t@7 u          what the publication has, read before the server had flushed 9 (t@7/half: half of it)
-//! begin a: t u   copied a t 5 rows as of 9     copies begin; one is durable, from a snapshot at 9
-//! speaks a t@7 [by name]      the stream is about to send changes of a table, whose key is `id`, or another column
-//! recopy [a] [table t]        somebody asks for new copies   restart with a c: another configuration
-//! slot a 0   fence a=5 b=6 [prepared b:T] [before a=4 b=5]   gone b T at 9
+//! a again | a gap             a repeated report | a report that leaves a gap
+//! slot a 0 [of t@7 u]         a slot exists; the copies of its snapshot's tables start (t@7: relation 7)
+//! look a at 9: t@7 u          the published tables, read before the server had flushed 9 (t@7/half: half of it)
+//! begin a: t u                copies start
+//! copied a t 5 rows as of 9   a copy is durable, from a snapshot at 9
+//! speaks a t@7 [by name]      the stream is about to send changes of a table whose key is `id`, or the given column
+//! recopy [a] [table t]        an operator requests new copies
+//! restart with a c            a restart with other streams configured
+//! fence a=5 b=6 [prepared b:T] [before a=4 b=5] | gone b T at 9
 //! round a=5 b=6 | round failed | round nothing asked after p4 a=5 b=6
-//! applied r0 | applied all    everything that was handed to it is durably applied there
-//! has r0 5                    it says so, up to entry 5, and no tick comes to put it into the log
-//! refuses r0 4 CAUSE          it says no to the decisions of entry 4
-//! wanted a                    what the puller of a is told
-//! ack a                       everything taken is acknowledged to the source
-//! hold | release [N]          the barriers of entries do not come | so many come, or all
-//! no-poll | poll              entries are not taken from the machine | they are
+//! applied r0 | applied all    the tablet has durably applied everything that was sent to it
+//! has r0 5                    it reports that up to entry 5, without a tick that would append it to the log
+//! refuses r0 4 CAUSE          it rejects the decisions of entry 4
+//! wanted a                    whether the puller of a must stop, pause or continue
+//! ack a                       everything up to the checkpoint is acknowledged to the source
+//! hold | release [N]          entries are not synced | N of them are synced, or all
+//! no-poll | poll              entries are not polled from the coordinator | they are
 //! crash | unknown-append did | unknown-append did-not | snapshot
-//! subscribe a 5 since 100     with a common clock: a begins after 5, and is whole above time 100
-//! adopt a: a1 a2 | tables a: t u | skip T     its service names children; its tables at the copy's time; T is given up
-//! dispute                     the log keeps what the last refused report disputes
+//! subscribe a 5 since 100     with a common clock: a starts after 5, and is complete after time 100
+//! adopt a: a1 a2              its service reports child streams
+//! tables a: t u               its tables at the time of the copy
+//! skip T                      an operator skips T
+//! dispute                     the dispute of the last refused report is appended to the log
 //! reopen a | join c | stopped a CAUSE | tick 100ms | clock 500 | read | read t at 500 | explain T
 //! ```
 //!
-//! Records with a common clock: `created T`, `pending T`, `wrote T 2 r0,r1` (`fills T 2 r0`: with unchanged columns), `applying T [of 2]`,
-//! `commit T at 100 [of a:2,b:1]`, `aborted T`, `safe 99`, `not-running T U`, `not-running many` (an entry full), `split a1 a2`.
-//! Records of PostgreSQL: `prepare T 2 r0 [@50]`, `commit-prepared T at 120`, `rollback-prepared T`,
-//! `commit-one T 2 r0 at 130` (`commit-part`: that ordinary COMMIT is a branch of a two-phase transaction),
-//! `late T 2 r0 @50 at 140` (a PREPARE from before the slot, sent with its end); writes may end with `after T,U` (the branches of this stream that wrote a key before).
-//! `marked M 1/2 T 2 r0 at 130` is a `commit-one` that is part 1 of 2 of M.
-//! Both: `to 50` moves on to position 50, `head 50` is a keepalive, and
-//! `acknowledge 9` says what was acknowledged to the source. `prepared T 1 r0 @50` is the PREPARE of a branch that `wrote`.
+//! Records with a common clock: `created T`, `pending T`, `wrote T 2 r0,r1` (`fills T 2 r0`: with unchanged columns), `applying T [of 2]`, `commit T at 100 [of a:2,b:1]`, `aborted T`, `safe 99`, `not-running T U`, `not-running many` (fills an entry), `split a1 a2`.
+//!
+//! PostgreSQL's records: `prepare T 2 r0 [@50]`, `commit-prepared T at 120`, `rollback-prepared T`, `commit-one T 2 r0 at 130` (`commit-part`: that ordinary COMMIT is a branch of a two-phase transaction), `late T 2 r0 @50 at 140` (a PREPARE from before the slot, sent with its commit). Writes may end with `after T,U` (the branches of this stream that wrote one of the keys earlier). `marked M 1/2 T 2 r0 at 130` is a `commit-one` that is part 1 of 2 of M.
+//!
+//! Both kinds: `to 50` advances to position 50, `head 50` is a keepalive, and `acknowledge 9` sets the position that was acknowledged to the source. `prepared T 1 r0 @50` is the PREPARE of a branch that was opened by `wrote`.
 
 use super::world::{Stream, World};
 use std::time::Duration;
 use untorn::coordinator::{
     Applied, ApplyingFact, CommitOrder, Fact, Fence, InvolvedStream, Involvement, NewTablets, Notice, PublishedColumn,
-    PublishedTable, Report, Scope, Settings, Spoken, Subscription,
+    PublishedTable, Report, Scope, Settings, RelationInfo, Subscription,
 };
 use untorn::limits::ENTRY_BYTES;
 use untorn::record::{
@@ -57,8 +58,8 @@ pub fn run(world: &mut World, line: &str) -> Result<Vec<String>, String> {
     } else {
         world.outputs()?;
     }
-    while let Some((fault, what)) = world.machine().poll_marker_fault() {
-        world.lines.push(format!("{fault}: {what}"));
+    while let Some((error, message)) = world.machine().poll_marker_error() {
+        world.lines.push(format!("{error}: {message}"));
     }
     Ok(std::mem::take(&mut world.lines))
 }
@@ -78,10 +79,10 @@ fn command(world: &mut World, word: &str, rest: &str) -> Result<(), String> {
             world.machine().handle_disputed(now, &cause, dispute);
         }
         "skip" => {
-            let given_up = world.machine().handle_give_up(now, rest).value;
+            let skipped = world.machine().handle_skip(now, rest).value;
             world.lines.push(
-                given_up
-                    .map_or("nothing is given up".into(), |given| format!("left out: {}", given.left_out.join("; "))),
+                skipped
+                    .map_or("nothing is given up".into(), |skip| format!("left out: {}", skip.omitted.join("; "))),
             );
         }
         "look" => {
@@ -98,8 +99,8 @@ fn command(world: &mut World, word: &str, rest: &str) -> Result<(), String> {
             let (name, tables) = rest.split_once(':').ok_or("begin STREAM: TABLES")?;
             let Stream { number, puller, .. } = world.stream(name)?.clone();
             let tables: Vec<_> = tables.split_whitespace().map(str::to_owned).collect();
-            match world.machine().handle_copy_begun(now, number, puller, &tables) {
-                Ok(begun) => world.stream(name)?.base = begun.value,
+            match world.machine().handle_copy_started(now, number, puller, &tables) {
+                Ok(base_promise) => world.stream(name)?.base = base_promise.value,
                 Err(e) => world.refused(&e),
             }
         }
@@ -122,11 +123,11 @@ fn command(world: &mut World, word: &str, rest: &str) -> Result<(), String> {
                 published(table)?.pop().ok_or("speaks STREAM TABLE@RELATION")?;
             let stream = world.stream(name)?.number;
             let column = |name: &str| Column { name: name.to_owned(), type_name: "int8".into(), key: key.is_some() };
-            let (shape, content) = match key {
+            let (key_columns, content) = match key {
                 Some(key) => (vec![column(key)], Vec::new()),
                 None => (columns.iter().map(|known| column(&known.name)).collect(), columns),
             };
-            world.machine().handle_table(now, &table, shape, Some((stream, Spoken { relation, content })));
+            world.machine().handle_table(now, &table, key_columns, Some((stream, RelationInfo { relation, content })));
         }
         "recopy" => {
             let words: Vec<&str> = rest.split_whitespace().collect();
@@ -165,15 +166,15 @@ fn command(world: &mut World, word: &str, rest: &str) -> Result<(), String> {
             };
             for tablet in tablets {
                 let tablet = world.tablet(&tablet)?;
-                let through = world.machine().handed_through(tablet);
-                world.machine().handle_applied(tablet, Applied { heard: through, applied: through });
+                let through = world.machine().delivered_through(tablet);
+                world.machine().handle_applied(tablet, Applied { received: through, applied: through });
             }
             world.machine().handle_tick(now);
         }
         "has" => {
             let (tablet, position) = rest.split_once(' ').ok_or("has TABLET POSITION")?;
             let (tablet, through) = (world.tablet(tablet)?, LogPosition(number(position)?));
-            world.machine().handle_applied(tablet, Applied { heard: through, applied: through });
+            world.machine().handle_applied(tablet, Applied { received: through, applied: through });
         }
         "refuses" => {
             let [tablet, position, cause] = rest.splitn(3, ' ').collect::<Vec<_>>()[..] else {
@@ -185,7 +186,7 @@ fn command(world: &mut World, word: &str, rest: &str) -> Result<(), String> {
         "handed" => {
             let tablet = world.tablet(rest)?;
             let machine = world.machine();
-            let (through, safe) = (machine.handed_through(tablet), machine.handed_safe(tablet));
+            let (through, safe) = (machine.delivered_through(tablet), machine.delivered_safe(tablet));
             let safe = safe.map_or_else(|| "no safe time".into(), |safe| format!("safe {}", safe.time.micros()));
             world.lines.push(format!("{rest} was handed the log through p{}, {safe}", through.0));
         }
@@ -193,8 +194,8 @@ fn command(world: &mut World, word: &str, rest: &str) -> Result<(), String> {
             let stream = world.stream(rest)?.number;
             let machine = world.machine();
             let pause = machine.must_pause(stream).map(|behind| format!("to pause for {behind}"));
-            let wanted = machine.must_stop(stream).map(|cause| format!("to stop: {cause}")).or(pause);
-            world.lines.push(format!("{rest} is {}", wanted.unwrap_or_else(|| "to go on".into())));
+            let instruction = machine.must_stop(stream).map(|cause| format!("to stop: {cause}")).or(pause);
+            world.lines.push(format!("{rest} is {}", instruction.unwrap_or_else(|| "to go on".into())));
         }
         "ack" => {
             let stream = world.stream(rest)?;
@@ -251,10 +252,10 @@ fn command(world: &mut World, word: &str, rest: &str) -> Result<(), String> {
             world.lines.push(line);
         }
         "explain" => {
-            let told: Vec<_> = world.machine().explain(rest).into_iter().map(|e| (e.behind_it, e.text)).collect();
-            world.lines.extend(told.into_iter().map(|(behind, text)| format!("{text} ({behind} behind it)")));
+            let explanations: Vec<_> = world.machine().explain(rest).into_iter().map(|e| (e.blocked_count, e.text)).collect();
+            world.lines.extend(explanations.into_iter().map(|(behind, text)| format!("{text} ({behind} behind it)")));
         }
-        name if rest == "again" || rest == "gap" => odd_report(world, name, rest == "again")?,
+        name if rest == "again" || rest == "gap" => out_of_order_report(world, name, rest == "again")?,
         _ => return Err("no such command".into()),
     }
     Ok(())
@@ -308,7 +309,7 @@ fn open(world: &mut World, rest: &str) -> Result<(), String> {
             ["without-gate"] => settings.gate = false,
             ["read-directly"] => settings.read_directly = true,
             ["window", count] => settings.apply_window = number(count)? as usize,
-            ["held", count] => settings.transactions_held = number(count)? as usize,
+            ["held", count] => settings.max_transactions = number(count)? as usize,
             ["started"] => started = true,
             _ => return Err(format!("what is {part}?")),
         }
@@ -329,8 +330,7 @@ fn open(world: &mut World, rest: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Tables by name and relation: `t@7`, or `t` for relation 1; `t@7+c` has a second column, which old rows have values in, and
-/// `t@7/half` says that half of it is published. `t@7/shards:5.1.1.2` is distributed: placement 5, said by group 1, held by 1 and 2.
+/// Parses a list of published tables. `t@7` is table `t` with relation 7, and plain `t` has relation 1. `t@7+c` has a second column, in which existing rows have values. `t@7/half` is only half published. `t@7/shards:5.1.1.2` is distributed: placement 5, reported by group 1, stored by groups 1 and 2.
 fn published(tables: &str) -> Result<Vec<PublishedTable>, String> {
     let column = |number, name: &str, filled| PublishedColumn { number, name: name.into(), type_id: 20, filled };
     let one = |table: &str| {
@@ -387,13 +387,13 @@ fn round(world: &mut World, rest: &str) -> Result<(), String> {
         world.machine().handle_round(now, LogPosition(0), None);
         return Ok(());
     }
-    let asked = world.round_begun_after.take();
+    let requested = world.round_begun_after.take();
     let (begun_after, rest) = match rest.strip_prefix("nothing asked after p") {
         Some(rest) => {
             let (after, rest) = rest.split_once(' ').ok_or("after pN a=5")?;
             (LogPosition(number(after)?), rest)
         }
-        None => (asked.ok_or("no round was asked for")?, rest),
+        None => (requested.ok_or("no round was asked for")?, rest),
     };
     let mut positions = Vec::new();
     for word in rest.split_whitespace() {
@@ -404,12 +404,12 @@ fn round(world: &mut World, rest: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// A report that does not follow: one that was taken already, or one after something that was never reported.
-fn odd_report(world: &mut World, name: &str, again: bool) -> Result<(), String> {
+/// Sends a report that does not follow the checkpoint: either a repeated one, or one after a gap.
+fn out_of_order_report(world: &mut World, name: &str, again: bool) -> Result<(), String> {
     let now = world.now;
     let stream = world.stream(name)?.clone();
-    let held = stream.checkpoint.term;
-    let (follows, upto) = if again { (held.saturating_sub(1), held) } else { (held + 1, held + 2) };
+    let checkpoint = stream.checkpoint.term;
+    let (follows, upto) = if again { (checkpoint.saturating_sub(1), checkpoint) } else { (checkpoint + 1, checkpoint + 2) };
     let report = Report {
         stream: stream.number,
         puller: stream.puller,
@@ -467,7 +467,7 @@ fn report(world: &mut World, name: &str, records: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// One record as the facts that the puller makes of it.
+/// Parses one record into the facts that a puller would derive from it.
 fn fact(world: &World, stream: &mut Stream, record: &str) -> Result<Vec<Fact>, String> {
     if let Some(rest) = record.strip_prefix("fills ") {
         let mut facts = fact(world, stream, &format!("wrote {rest}"))?;
@@ -500,7 +500,7 @@ fn fact(world: &World, stream: &mut Stream, record: &str) -> Result<Vec<Fact>, S
             stream.checkpoint = position(upto)?;
             return Ok(vec![]);
         }
-        // So many that are not known that the entry takes one or two short items more.
+        // So many unknown transactions that the entry has space for only one or two more short items.
         ["not-running", "many"] => {
             let transactions = (0..(ENTRY_BYTES - 120) / 24).map(|n| source(&format!("?{n}"))).collect();
             return Ok(vec![Fact::NotRunning { transactions }]);
@@ -613,7 +613,7 @@ fn involved_stream(world: &World, text: &str) -> Result<InvolvedStream, String> 
     Ok(InvolvedStream { stream, records })
 }
 
-/// `T` is the first use of an id, `T#1` the next.
+/// Parses a source transaction ID: `T` is the first use of an ID, and `T#1` the next.
 fn source(name: &str) -> SourceTransactionId {
     match name.split_once('#') {
         Some((id, incarnation)) => SourceTransactionId {

@@ -1,9 +1,6 @@
 //! The coordinator's scenario scripts: `tests/scripts/*.txt`.
 //!
-//! A script is a list of commands, one a line, each followed by its trace in indented lines; `#` begins a comment. The
-//! trace says what the log was told, what the tablets and the sources are asked to do, what was refused, how the
-//! transactions stand, and where readers may begin. `UPDATE_SCRIPTS=1` writes the traces anew: read every changed line
-//! against the contracts before you keep it. The commands are listed in `command.rs`.
+//! A script is a list of commands, one per line, each followed by its trace in indented lines; `#` begins a comment. The trace lists what was appended to the transaction log, what the tablets and sources are asked to do, what was refused, the transactions' states, and the available read points. `UPDATE_SCRIPTS=1` regenerates the traces: check every changed line against the contracts before you accept it. The commands are listed in `command.rs`.
 
 mod command;
 mod trace;
@@ -13,15 +10,15 @@ use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
 fn scripts() -> Vec<PathBuf> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
-    let files = std::fs::read_dir(&folder).unwrap_or_else(|e| panic!("{}: {e}", folder.display()));
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
+    let files = std::fs::read_dir(&dir).unwrap_or_else(|e| panic!("{}: {e}", dir.display()));
     let mut files: Vec<_> = files.map(|file| file.unwrap().path()).collect();
     files.retain(|path| path.extension().is_some_and(|extension| extension == "txt"));
     files.sort();
     files
 }
 
-/// Runs a script and answers its text with the traces that it really gives.
+/// Runs a script and returns its text with the actual traces.
 fn run(text: &str) -> Result<String, String> {
     let mut world = world::World::default();
     let mut out = String::new();
@@ -47,20 +44,20 @@ fn run(text: &str) -> Result<String, String> {
 fn every_script_gives_its_trace() {
     let update = std::env::var_os("UPDATE_SCRIPTS").is_some();
     let only = std::env::var("SCRIPT").unwrap_or_default();
-    let mut wrong = Vec::new();
+    let mut failures = Vec::new();
     let files = scripts();
     for path in files.iter().filter(|path| path.to_string_lossy().contains(&only)) {
         let name = path.file_stem().unwrap().to_string_lossy();
         let text = std::fs::read_to_string(path).unwrap();
         assert!(text.starts_with("# "), "{name} does not say what it shows");
         match run(&text) {
-            Err(e) => wrong.push(format!("{name}: {e}")),
+            Err(e) => failures.push(format!("{name}: {e}")),
             Ok(traced) if traced == text => {}
             Ok(traced) if update => std::fs::write(path, traced).unwrap(),
-            Ok(traced) => wrong.push(format!("{name}: {}", first_difference(&text, &traced))),
+            Ok(traced) => failures.push(format!("{name}: {}", first_difference(&text, &traced))),
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
     assert!(!only.is_empty() || files.len() >= 55, "only {} scripts were found", files.len());
 }
 

@@ -1,4 +1,4 @@
-//! What the traces say, with names instead of numbers.
+//! Formats the lines of a trace, with names instead of IDs.
 
 use std::collections::BTreeMap;
 use untorn::coordinator::{
@@ -7,9 +7,9 @@ use untorn::coordinator::{
 };
 use untorn::record::{BranchId, HybridTime, OpId, SourceTabletId, SourceTransactionId, TransactionId};
 
-/// What the script's reader was shown last, so that only changes are shown.
+/// The state that the trace printed last, so that only changes are printed.
 #[derive(Default)]
-pub struct Shown {
+pub struct Printer {
     names: BTreeMap<TransactionId, String>,
     transactions: BTreeMap<TransactionId, String>,
     read: String,
@@ -19,7 +19,7 @@ pub fn source_name(source: &SourceTransactionId) -> String {
     source.to_string()
 }
 
-/// A hybrid time as scripts write it: microseconds, and the logical counter where it isn't zero.
+/// Formats a hybrid time as scripts write it: microseconds, plus the logical counter if it is not zero.
 pub fn time(time: HybridTime) -> String {
     match (time == HybridTime::MAX, time.logical()) {
         (true, _) => "the end of time".into(),
@@ -29,7 +29,7 @@ pub fn time(time: HybridTime) -> String {
     }
 }
 
-/// A position as scripts count it.
+/// Formats a position as scripts write it.
 pub fn at(at: OpId) -> String {
     if at.index == 0 { at.term.to_string() } else { at.to_string() }
 }
@@ -48,7 +48,7 @@ fn list<T: ToString>(all: impl IntoIterator<Item = T>) -> String {
     all.into_iter().map(|one| one.to_string()).collect::<Vec<_>>().join(" ")
 }
 
-/// Servers by name, where not all of them are asked.
+/// Lists the servers by name, or returns "every server" if `of` contains all of them.
 fn servers(state: &State, of: &[SourceTabletId]) -> String {
     match state.streams.iter().filter(|stream| !stream.left).all(|stream| of.contains(&stream.stream)) {
         true => "every server".into(),
@@ -56,7 +56,7 @@ fn servers(state: &State, of: &[SourceTabletId]) -> String {
     }
 }
 
-/// One line for what an output asks.
+/// Formats a coordinator output as one line.
 pub fn output(state: &State, tablets: &[String], output: &Output) -> String {
     match output {
         Output::Apply { tablet, decided } => {
@@ -72,17 +72,17 @@ pub fn output(state: &State, tablets: &[String], output: &Output) -> String {
                     format!("{tablet}: discard {}, {position}", branches(state, parts))
                 }
                 Work::Local(item) => format!("{tablet}: {item:?}, {position}"),
-                Work::Left { stream, kept } => {
-                    let kept = if kept.is_empty() { String::new() } else { format!(" but {}", branches(state, kept)) };
-                    format!("{tablet}: throw away all of {}{kept}, {position}", state.stream_name(*stream))
+                Work::Left { stream, retained: kept } => {
+                    let exceptions = if kept.is_empty() { String::new() } else { format!(" but {}", branches(state, kept)) };
+                    format!("{tablet}: throw away all of {}{exceptions}, {position}", state.stream_name(*stream))
                 }
                 Work::TableSwitch { stream, table, switch } => {
                     let part = format!("{table} of {}", state.stream_name(*stream));
                     match switch {
-                        TableSwitch::Begun { base } => {
+                        TableSwitch::Started { base } => {
                             format!("{tablet}: a copy of {part} begins at {}, {position}", time(*base))
                         }
-                        TableSwitch::Shown { base, time: from } => {
+                        TableSwitch::Visible { base, time: from } => {
                             format!("{tablet}: show {part} as of {} from {}, {position}", time(*base), time(*from))
                         }
                         TableSwitch::Hidden { time: from } => {
@@ -92,10 +92,10 @@ pub fn output(state: &State, tablets: &[String], output: &Output) -> String {
                 }
             }
         }
-        Output::TakeRound { begun_after, of } => {
+        Output::TakeRound { begun_after, streams: of } => {
             format!("ask {} how far it is (begun after {begun_after})", servers(state, of))
         }
-        Output::TakeFence { of } => format!("ask {} for the start fence", servers(state, of)),
+        Output::TakeFence { streams: of } => format!("ask {} for the start fence", servers(state, of)),
         Output::CheckPrepared { stream, transactions } => {
             format!("ask {} whether it still has prepared: {}", state.stream_name(*stream), list(transactions))
         }
@@ -124,13 +124,13 @@ fn cdc(state: &State, item: &CdcItem) -> String {
     }
 }
 
-/// Where readers may begin.
+/// Formats the read points that are available to readers.
 pub fn read(machine: &Coordinator) -> String {
     let latest = machine.latest().map_or_else(|| "not ready".into(), |point| point.position.to_string());
     format!("read: latest {latest}, {}", safe(machine))
 }
 
-/// Whose rows of a table a reader at a time would miss.
+/// Describes which stream's rows of `table` a reader at time `at` would miss.
 pub fn missed(machine: &Coordinator, table: &str, at: HybridTime) -> String {
     let missed = machine.state().absent(table, at).map_or_else(
         || "misses nothing".into(),
@@ -147,7 +147,7 @@ fn safe(machine: &Coordinator) -> String {
     }
 }
 
-/// What a transaction lacks.
+/// Describes what a transaction is waiting for.
 pub fn missing(state: &State, missing: Missing) -> String {
     let stream = |stream: Option<SourceTabletId>| {
         stream.map_or_else(String::new, |stream| format!(" of {}", state.stream_name(stream)))
@@ -178,9 +178,9 @@ fn status(state: &State, transaction: &Transaction) -> String {
     }
 }
 
-impl Shown {
-    /// Everything is shown again: after a crash.
-    pub fn forget_unshown(&mut self) {
+impl Printer {
+    /// Resets the state after a crash, so that everything is printed again.
+    pub fn reset(&mut self) {
         *self = Self::default();
     }
 
@@ -191,7 +191,7 @@ impl Shown {
         self.names.get(&id).cloned().unwrap_or_else(|| id.to_string())
     }
 
-    /// One line for an entry.
+    /// Formats a transaction log entry as one line.
     pub fn entry(&mut self, state: &State, entry: &Entry) -> String {
         let items: Vec<_> = entry.items.iter().map(|item| self.item(state, item)).collect();
         format!("{} {}", entry.position, items.join(" | "))
@@ -242,8 +242,8 @@ impl Shown {
                 format!("{} speaks of {table}@{relation}", state.stream_name(*stream))
             }
             Item::CopyHidden { stream, table, time: from, gone } => {
-                let gone = if *gone { ", which is gone" } else { "" };
-                format!("hide {table} of {} from {}{gone}", state.stream_name(*stream), time(*from))
+                let suffix = if *gone { ", which is gone" } else { "" };
+                format!("hide {table} of {} from {}{suffix}", state.stream_name(*stream), time(*from))
             }
             Item::CopyShown { stream, table, base, time: from } => {
                 format!("SHOW {table} of {} as of {} from {}", state.stream_name(*stream), time(*base), time(*from))
@@ -266,14 +266,14 @@ impl Shown {
                 format!("round after {begun_after}: {}", positions(state, read))
             }
             Item::Report(report) => {
-                let mut said = format!("{} to {}", state.stream_name(report.stream), at(report.upto));
+                let mut line = format!("{} to {}", state.stream_name(report.stream), at(report.upto));
                 if report.head > report.upto {
-                    said += &format!(" head {}", at(report.head));
+                    line += &format!(" head {}", at(report.head));
                 }
                 if report.acknowledged > OpId::ZERO {
-                    said += &format!(" acknowledged {}", at(report.acknowledged));
+                    line += &format!(" acknowledged {}", at(report.acknowledged));
                 }
-                said
+                line
             }
             Item::Decision { transaction, outcome } => match outcome {
                 Outcome::Commit(at) => format!("COMMIT {} at {}", self.name(state, *transaction), time(*at)),
@@ -287,15 +287,15 @@ impl Shown {
         }
     }
 
-    /// A line for each transaction that stands otherwise than before.
+    /// Returns a line for each transaction whose status has changed.
     pub fn changes(&mut self, machine: &Coordinator) -> Vec<String> {
         let state = machine.state();
         let mut now: Vec<&Transaction> = state.transactions.iter().collect();
         now.sort_unstable_by_key(|t| t.id);
         let now: BTreeMap<TransactionId, String> = now.into_iter().map(|t| (t.id, status(state, t))).collect();
         let mut lines = Vec::new();
-        let gone: Vec<_> = self.transactions.keys().filter(|id| !now.contains_key(id)).copied().collect();
-        for id in gone {
+        let removed: Vec<_> = self.transactions.keys().filter(|id| !now.contains_key(id)).copied().collect();
+        for id in removed {
             lines.push(format!("{} is forgotten", self.name(state, id)));
         }
         for (id, status) in &now {
@@ -307,7 +307,7 @@ impl Shown {
         lines
     }
 
-    /// Where readers may begin, when it moved otherwise than with the log's end.
+    /// Returns a line with the read points if they have changed, other than by `latest` following the end of the log.
     pub fn read(&mut self, machine: &Coordinator) -> Option<String> {
         let ready = if machine.latest().is_some() { "latest ready" } else { "latest not ready" };
         let line = format!("read: {ready}, {}", safe(machine));

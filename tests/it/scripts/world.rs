@@ -1,4 +1,4 @@
-//! What a script acts on: a coordinator, the log under it, the streams and the tablets around it.
+//! What a script acts on: a coordinator with its transaction log, streams and tablets.
 
 use super::trace;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -12,17 +12,17 @@ use untorn::record::{Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, Sour
 pub struct Stream {
     pub number: SourceTabletId,
     pub puller: Epoch,
-    /// What was taken so far: the next report follows it.
+    /// The last accepted position. The next report must follow it.
     pub checkpoint: OpId,
     pub head: u64,
     pub acknowledged: OpId,
-    /// Where the newest branch of each transaction opened.
+    /// The position at which each transaction's newest branch was opened.
     pub opened: BTreeMap<String, OpId>,
-    /// The base of the copies that began last.
+    /// The base time of the most recently started copies.
     pub base: HybridTime,
 }
 
-/// What a transaction's decision asked of tablets, as far as it was seen.
+/// A transaction's commit as it was sent to the tablets.
 #[derive(Clone, PartialEq, Debug)]
 struct Committed {
     time: HybridTime,
@@ -37,23 +37,24 @@ pub struct World {
     pub streams: BTreeMap<String, Stream>,
     pub now: HybridTime,
     epoch: u64,
-    /// Every durable entry since the log's beginning, also those that a snapshot replaced.
+    /// Every durable entry since the start of the log, including those that a snapshot replaced.
     pub log: Vec<Entry>,
     snapshot: Option<(LogPosition, Vec<u8>)>,
-    /// Entries whose barrier has not come.
-    held: VecDeque<Entry>,
+    /// Entries that have not been synced yet.
+    unsynced: VecDeque<Entry>,
+    /// Whether syncs are delayed, as set by the `hold` command.
     pub hold: bool,
-    /// Entries are taken from the machine after every command.
+    /// Whether entries are polled from the coordinator after every command.
     pub polls: bool,
-    /// Answers that wait for the log.
+    /// Responses that wait for an entry to become durable.
     promises: Vec<(String, Promise<OpId>)>,
     pub round_begun_after: Option<LogPosition>,
-    shown: trace::Shown,
+    printer: trace::Printer,
     committed: BTreeMap<TransactionId, Committed>,
     received: BTreeSet<(TransactionId, ReplicaTabletId)>,
     read: (Option<ReadPoint>, Option<ReadPoint>),
     pub lines: Vec<String>,
-    /// What the last refused report disputes.
+    /// The cause and the dispute of the last refused report.
     pub disputed: Option<(String, Dispute)>,
 }
 
@@ -68,12 +69,12 @@ impl Default for World {
             epoch: 0,
             log: Vec::new(),
             snapshot: None,
-            held: VecDeque::new(),
+            unsynced: VecDeque::new(),
             hold: false,
             polls: true,
             promises: Vec::new(),
             round_begun_after: None,
-            shown: trace::Shown::default(),
+            printer: trace::Printer::default(),
             committed: BTreeMap::new(),
             received: BTreeSet::new(),
             read: (None, None),
@@ -97,12 +98,12 @@ impl World {
         found.map(|number| ReplicaTabletId(number as u32)).ok_or_else(|| format!("no tablet {name}"))
     }
 
-    /// A new machine from what is durable, as after a crash or at the first start.
+    /// Creates a new coordinator from the durable state, as after a crash or at the first start.
     pub fn open(&mut self, names: &[String]) -> Result<(), String> {
-        self.held.clear();
+        self.unsynced.clear();
         self.promises.clear();
         self.hold = false;
-        self.shown.forget_unshown();
+        self.printer.reset();
         let mut machine = self.restored(self.log.len())?;
         self.epoch += 1;
         let tablets: Vec<_> = self.tablet_names.iter().map(|name| (name.clone(), None)).collect();
@@ -115,7 +116,7 @@ impl World {
         Ok(())
     }
 
-    /// A puller takes a stream and begins where the log says.
+    /// Opens a stream for a new puller, which resumes at the checkpoint in the log.
     pub fn open_stream(&mut self, name: &str) -> Result<(), Refused> {
         let now = self.now;
         let opening = self.machine().handle_open_stream(now, name)?.value;
@@ -144,15 +145,15 @@ impl World {
         self.lines.push(format!("refused: {e}"));
     }
 
-    /// Moves entries to the log and outputs to whom they concern, until nothing is left to do.
+    /// Appends entries to the log and dispatches outputs until nothing is left to do.
     pub fn drain(&mut self) -> Result<(), String> {
         loop {
             let mut busy = false;
             while let Some(entry) = self.machine().poll_entry() {
                 let entry = Entry::decode(&entry.encode().map_err(|e| e.to_string())?).map_err(|e| e.to_string())?;
-                let line = self.shown.entry(self.machine.as_ref().expect("open").state(), &entry);
+                let line = self.printer.entry(self.machine.as_ref().expect("open").state(), &entry);
                 self.lines.push(if self.hold { format!("held {line}") } else { format!("log {line}") });
-                self.held.push_back(entry);
+                self.unsynced.push_back(entry);
                 busy = true;
             }
             if !self.hold {
@@ -164,11 +165,11 @@ impl World {
             }
         }
         let machine = self.machine.as_ref().expect("open");
-        self.lines.extend(self.shown.changes(machine));
+        self.lines.extend(self.printer.changes(machine));
         self.reads()
     }
 
-    /// Hands out what the machine asks for.
+    /// Dispatches the coordinator's outputs, and returns whether there were any.
     pub fn outputs(&mut self) -> Result<bool, String> {
         let mut any = false;
         while let Some(output) = self.machine().poll_output() {
@@ -178,11 +179,11 @@ impl World {
         Ok(any)
     }
 
-    /// The barrier of so many held entries has come.
+    /// Makes up to `count` unsynced entries durable, and returns whether there were any.
     pub fn durable(&mut self, count: usize) -> bool {
         let mut moved = false;
         for _ in 0..count {
-            let Some(entry) = self.held.pop_front() else { break };
+            let Some(entry) = self.unsynced.pop_front() else { break };
             let position = entry.position;
             self.log.push(entry);
             self.machine().handle_durable(position);
@@ -204,16 +205,16 @@ impl World {
         }
     }
 
-    /// A decision leaves the machine only when it is durable, and says the same to every tablet and every time.
+    /// Checks that a decision is sent only once it is durable, and is identical for every tablet and on every repetition.
     fn apply(&mut self, tablet: ReplicaTabletId, Decided { position, work }: Decided) -> Result<(), String> {
         if position.0 > self.log.len() as u64 {
             return Err(format!("tablet {tablet} was told of {position}, which is not durable"));
         }
         let Work::Commit { transaction, time, branches: _, tablets } = work else { return Ok(()) };
-        let said = Committed { time, position, tablets };
-        let before = self.committed.entry(transaction).or_insert_with(|| said.clone());
-        if *before != said && self.settings.gate {
-            return Err(format!("{transaction} was applied as {before:?} and as {said:?}"));
+        let commit = Committed { time, position, tablets };
+        let before = self.committed.entry(transaction).or_insert_with(|| commit.clone());
+        if *before != commit && self.settings.gate {
+            return Err(format!("{transaction} was applied as {before:?} and as {commit:?}"));
         }
         self.received.insert((transaction, tablet));
         Ok(())
@@ -223,8 +224,7 @@ impl World {
         let machine = self.machine.as_ref().expect("open");
         let read = (machine.latest(), machine.safe());
         for (before, now) in [(self.read.0, read.0), (self.read.1, read.1)] {
-            // After a crash a machine may show nothing for a while, and never something older. Before the first commit
-            // `safe` is `latest`, which has no time.
+            // After a crash a coordinator may have no read point for a while, but never an older one. Before the first commit `safe` is `latest`, which has no time.
             if let (Some(before), Some(now)) = (before, now)
                 && (now.position < before.position || (now.time < before.time && before.time < HybridTime::MAX))
             {
@@ -232,25 +232,25 @@ impl World {
             }
         }
         self.read = (read.0.or(self.read.0), read.1.or(self.read.1));
-        self.lines.extend(self.shown.read(machine));
+        self.lines.extend(self.printer.read(machine));
         let durable = self.log.last().map_or(LogPosition(0), |entry| entry.position);
-        let (kept, answered): (Vec<_>, Vec<_>) =
+        let (pending, resolved): (Vec<_>, Vec<_>) =
             std::mem::take(&mut self.promises).into_iter().partition(|(_, promise)| promise.after > durable);
-        self.promises = kept;
-        if answered.is_empty() {
+        self.promises = pending;
+        if resolved.is_empty() {
             return Ok(());
         }
         let known = self.restored(self.log.len())?;
-        for (name, promise) in answered {
-            let held = known.state().stream_named(&name).map_or(OpId::ZERO, |stream| stream.checkpoint);
-            if held < promise.value {
-                return Err(format!("{name} was told that {} is durable, and the log says {held}", promise.value));
+        for (name, promise) in resolved {
+            let durable_checkpoint = known.state().stream_named(&name).map_or(OpId::ZERO, |stream| stream.checkpoint);
+            if durable_checkpoint < promise.value {
+                return Err(format!("{name} was told that {} is durable, and the log says {durable_checkpoint}", promise.value));
             }
         }
         Ok(())
     }
 
-    /// The machine that recovery makes of the first entries of the log.
+    /// Returns the coordinator that recovery builds from the first `entries` entries of the log.
     fn restored(&self, entries: usize) -> Result<Coordinator, String> {
         let snapshot = self.snapshot.as_ref().filter(|(position, _)| position.0 as usize <= entries);
         let from = snapshot.map_or(0, |(position, _)| position.0 as usize);
@@ -258,7 +258,7 @@ impl World {
         replay(&self.settings, snapshot, &self.log[from..entries])
     }
 
-    /// A snapshot replaces the log up to here.
+    /// Takes a snapshot that replaces the log so far.
     pub fn take_snapshot(&mut self) -> Result<(), String> {
         self.drain()?;
         let snapshot = self.machine().snapshot().map_err(|e| e.to_string())?;
@@ -267,21 +267,21 @@ impl World {
         Ok(())
     }
 
-    /// After every command: the invariants hold, and a fold of the whole log is the live state.
+    /// Checks after every command that the invariants hold, and that replaying the entire log yields the live state.
     pub fn check(&mut self) -> Result<(), String> {
         let Some(machine) = self.machine.as_ref().filter(|_| self.polls) else { return Ok(()) };
         let broken = invariants::all_broken(machine);
         if !broken.is_empty() && self.settings.gate {
             return Err(broken.join("; "));
         }
-        let entries: Vec<Entry> = self.log.iter().chain(&self.held).cloned().collect();
+        let entries: Vec<Entry> = self.log.iter().chain(&self.unsynced).cloned().collect();
         equal(machine.state(), replay(&self.settings, None, &entries)?.state(), "a fold of the whole log")
     }
 
-    /// At the end: a snapshot taken anywhere and the entries after it give the live state, and nothing was torn.
+    /// Checks at the end that a snapshot at any position plus the later entries yields the live state, and that nothing was torn.
     pub fn check_end(&mut self) -> Result<(), String> {
         let Some(machine) = &self.machine else { return Err("the script opens nothing".into()) };
-        let entries: Vec<Entry> = self.log.iter().chain(&self.held).cloned().collect();
+        let entries: Vec<Entry> = self.log.iter().chain(&self.unsynced).cloned().collect();
         for at in 0..entries.len() {
             let mut before = replay(&self.settings, None, &entries[..at])?;
             let (position, bytes) = before.snapshot().map_err(|e| e.to_string())?;
@@ -306,7 +306,7 @@ impl World {
     }
 }
 
-/// What recovery makes of a snapshot and the entries after it.
+/// Returns the coordinator that recovery builds from a snapshot and the entries after it.
 pub fn replay(
     settings: &Settings,
     snapshot: Option<(LogPosition, &[u8])>,
@@ -317,6 +317,6 @@ pub fn replay(
     Ok(machine)
 }
 
-fn equal(live: &State, folded: &State, what: &str) -> Result<(), String> {
-    (live == folded).then_some(()).ok_or_else(|| format!("{what} is\n{folded:#?}\nand the live state is\n{live:#?}"))
+fn equal(live: &State, replayed: &State, what: &str) -> Result<(), String> {
+    (live == replayed).then_some(()).ok_or_else(|| format!("{what} is\n{replayed:#?}\nand the live state is\n{live:#?}"))
 }

@@ -1,4 +1,4 @@
-//! Row by row: what a source's publication publishes, beside what a replica holds.
+//! Compares what a source publishes with what a replica contains, row by row.
 
 use super::daemon::Daemon;
 use super::postgres::execute;
@@ -9,18 +9,18 @@ use std::collections::BTreeMap;
 use std::fmt::{Debug, Formatter};
 use tokio_postgres::{Client, SimpleQueryMessage};
 
-/// How a value is written does not hang on the session's settings then.
-const PLAIN: &str =
+/// Makes the text format of values independent of the session's defaults.
+const CANONICAL_FORMAT: &str =
     "SET client_encoding = 'UTF8'; SET lc_monetary = 'C'; SET datestyle = 'ISO'; SET intervalstyle = 'postgres';
     SET timezone = 'UTC'; SET extra_float_digits = 3; SET bytea_output = 'hex'; SET search_path = ''";
 
-/// A table of the publication, with what of it is published.
+/// A published table, with its row filter and published columns.
 pub struct Published {
-    /// As people name it to untorn.
+    /// The name as untorn's commands accept it.
     pub name: String,
-    /// As SQL names it.
+    /// The name quoted for SQL.
     pub sql: String,
-    /// The rows of tables that inherit from it are not its own.
+    /// Whether to select with `ONLY`, to exclude the rows of tables that inherit from it.
     only: bool,
     filter: String,
     columns: Vec<Column>,
@@ -29,7 +29,7 @@ pub struct Published {
 struct Column {
     name: String,
     quoted: String,
-    /// The server makes it from others, and does not send it.
+    /// Whether it is a generated column, which the server does not send.
     generated: bool,
 }
 
@@ -46,7 +46,7 @@ impl Debug for Difference {
     }
 }
 
-/// The tables of the publication `untorn`, but for the mark.
+/// Returns the tables of the publication `untorn`, except for the sentinel table `settled`.
 pub async fn published(source: &Client) -> Vec<Published> {
     let from = "pg_publication_tables p JOIN pg_namespace n ON n.nspname = p.schemaname
         JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = p.tablename
@@ -54,8 +54,8 @@ pub async fn published(source: &Client) -> Vec<Published> {
     relations(source, "p.rowfilter", "a.attname = ANY (p.attnames)", "a.attgenerated <> ''", from).await
 }
 
-/// Relations of the source, whatever of them is published.
-pub async fn whole(source: &Client, names: &[String]) -> Vec<Published> {
+/// Returns the named source relations with all their rows and columns, regardless of what is published.
+pub async fn unfiltered(source: &Client, names: &[String]) -> Vec<Published> {
     let names = names.join(",");
     let from = format!(
         "pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
@@ -73,7 +73,7 @@ async fn relations(source: &Client, filter: &str, column: &str, generated: &str,
                             WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped AND {column}))
          FROM {from} ORDER BY 1::text"
     );
-    execute(source, PLAIN).await;
+    execute(source, CANONICAL_FORMAT).await;
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let column =
         |column: &Value| Column { name: text(&column[0]), quoted: text(&column[1]), generated: column[2] == true };
@@ -91,7 +91,7 @@ async fn relations(source: &Client, filter: &str, column: &str, generated: &str,
     execute(source, &sql).await.into_iter().map(relation).collect()
 }
 
-/// How the replica differs: a PostgreSQL server, or else what the daemon's readers are shown.
+/// Returns the tables that differ on the replica: a PostgreSQL server if one is given, otherwise what the daemon's scans return.
 pub async fn differences(
     source: &Client,
     daemon: &Daemon,
@@ -100,10 +100,10 @@ pub async fn differences(
 ) -> Vec<Difference> {
     let mut found = Vec::new();
     if let Some(replica) = replica {
-        execute(replica, PLAIN).await;
+        execute(replica, CANONICAL_FORMAT).await;
     }
     for table in tables {
-        // A replica generates its columns itself, and an embedded one leaves them out.
+        // A PostgreSQL replica computes generated columns itself, and an embedded one omits them.
         let columns: Vec<&Column> =
             table.columns.iter().filter(|column| replica.is_some() || !column.generated).collect();
         let quoted: Vec<&str> = columns.iter().map(|column| column.quoted.as_str()).collect();
@@ -113,12 +113,12 @@ pub async fn differences(
             format_args!("{}{}", if table.only { "ONLY " } else { "" }, table.sql)
         );
         let expected = rows(source, &format!("{select}{}", table.filter)).await.expect("the source answers");
-        let held = match replica {
+        let actual = match replica {
             Some(replica) => rows(replica, &select).await,
-            None => shown(daemon, &table.name, &columns),
+            None => visible_rows(daemon, &table.name, &columns),
         };
-        let what = match held {
-            Ok(held) => difference(&expected, &held),
+        let what = match actual {
+            Ok(actual) => difference(&expected, &actual),
             // An embedded replica has no table before its first row.
             Err(_) if expected.is_empty() && replica.is_none() => None,
             Err(error) => Some(error),
@@ -131,28 +131,27 @@ pub async fn differences(
 type Row = Vec<Option<String>>;
 
 async fn rows(session: &Client, sql: &str) -> Result<Vec<Row>, String> {
-    let answer = session.simple_query(sql).await.map_err(|error| format!("{sql}: {error:?}"))?;
+    let messages = session.simple_query(sql).await.map_err(|error| format!("{sql}: {error:?}"))?;
     let row = |message: &SimpleQueryMessage| match message {
         SimpleQueryMessage::Row(row) => Some((0..row.len()).map(|cell| row.get(cell).map(str::to_owned)).collect()),
         _ => None,
     };
-    Ok(answer.iter().filter_map(row).collect())
+    Ok(messages.iter().filter_map(row).collect())
 }
 
-/// What an embedded replica's readers are shown of these columns: one that is new is not there before its table is written to, and
-/// one that was dropped still is.
-fn shown(daemon: &Daemon, table: &str, columns: &[&Column]) -> Result<Vec<Row>, String> {
-    let rows = scanned(&daemon.scan(table, "latest", "csv")?);
+/// Returns these columns of an embedded replica's visible rows. Columns are matched by name, because a new column is missing until its table is written to, and a dropped one is still present.
+fn visible_rows(daemon: &Daemon, table: &str, columns: &[&Column]) -> Result<Vec<Row>, String> {
+    let rows = parse_csv(&daemon.scan(table, "latest", "csv")?);
     let json = daemon.scan(table, "latest", "json")?;
     let Some(first) = json.lines().next() else { return Ok(Vec::new()) };
     let Names(names) = serde_json::from_str(first).map_err(|error| error.to_string())?;
-    let places: Vec<Option<usize>> =
+    let indexes: Vec<Option<usize>> =
         columns.iter().map(|column| names.iter().position(|name| *name == column.name)).collect();
-    let place = |row: Row| places.iter().map(|place| row.get((*place)?)?.clone()).collect();
-    Ok(rows.into_iter().map(place).collect())
+    let project = |row: Row| indexes.iter().map(|place| row.get((*place)?)?.clone()).collect();
+    Ok(rows.into_iter().map(project).collect())
 }
 
-/// The keys of a JSON object, in its order.
+/// The keys of a JSON object, in order.
 struct Names(Vec<String>);
 
 impl<'de> Deserialize<'de> for Names {
@@ -175,34 +174,34 @@ impl<'de> Deserialize<'de> for Names {
     }
 }
 
-/// Rows as COPY writes them in CSV: what is empty and not quoted is NULL.
-fn scanned(text: &str) -> Vec<Row> {
+/// Parses CSV as COPY writes it: an empty, unquoted field is NULL.
+fn parse_csv(text: &str) -> Vec<Row> {
     let (mut rows, mut row, mut cell) = (Vec::new(), Vec::new(), String::new());
     let (mut inside, mut quoted) = (false, false);
-    let mut letters = text.chars().peekable();
-    while let Some(letter) = letters.next() {
-        match letter {
-            '"' if inside && letters.next_if_eq(&'"').is_some() => cell.push('"'),
+    let mut characters = text.chars().peekable();
+    while let Some(character) = characters.next() {
+        match character {
+            '"' if inside && characters.next_if_eq(&'"').is_some() => cell.push('"'),
             '"' => (inside, quoted) = (!inside, true),
             ',' | '\n' if !inside => {
                 let text = std::mem::take(&mut cell);
                 row.push((quoted || !text.is_empty()).then_some(text));
                 quoted = false;
-                if letter == '\n' {
+                if character == '\n' {
                     rows.push(std::mem::take(&mut row));
                 }
             }
-            _ => cell.push(letter),
+            _ => cell.push(character),
         }
     }
     rows
 }
 
-/// What only one side has.
-fn difference(expected: &[Row], held: &[Row]) -> Option<String> {
+/// Describes the rows that only one side has, or returns `None` if both are equal.
+fn difference(expected: &[Row], actual: &[Row]) -> Option<String> {
     let mut counts: BTreeMap<&Row, i64> = BTreeMap::new();
     expected.iter().for_each(|row| *counts.entry(row).or_default() += 1);
-    held.iter().for_each(|row| *counts.entry(row).or_default() -= 1);
+    actual.iter().for_each(|row| *counts.entry(row).or_default() -= 1);
     let only = |sign: i64| -> Vec<String> {
         let rows = counts.iter().filter(|(_, count)| **count * sign > 0);
         rows.take(2).map(|(row, count)| format!("{}x {}", count * sign, line(row))).collect()
@@ -212,7 +211,7 @@ fn difference(expected: &[Row], held: &[Row]) -> Option<String> {
         format!(
             "{} rows at the source, {} at the replica; only at the source {missing:?}, only at the replica {extra:?}",
             expected.len(),
-            held.len()
+            actual.len()
         )
     })
 }

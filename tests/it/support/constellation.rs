@@ -1,4 +1,4 @@
-//! One leader, two pullers, four source tablets and three replica tablets, each a process of its own.
+//! A deployment of one leader, two pullers, four source tablets and three replica tablets, each in its own process.
 
 use super::process::{Process, free_port};
 use super::upstream::{self, Upstream};
@@ -12,8 +12,8 @@ use untorn::admin::client::AdminClient;
 use untorn::admin::status::{Status, StreamCondition};
 use untorn::record::HybridTime;
 
-/// How long anything may take before a test gives up: no property, only a bound.
-const PATIENCE: Duration = Duration::from_secs(90);
+/// The timeout of every wait. It only bounds the test and is not a property under test.
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The processes' addresses.
 pub struct Addresses {
@@ -21,7 +21,7 @@ pub struct Addresses {
     pub replicas: Vec<u16>,
     pub leader: u16,
     pub admin: u16,
-    /// The second replica's, whose source are the first one's tablets.
+    /// The admin port of the second replica, whose sources are the first replica's tablets.
     pub chained_admin: u16,
 }
 
@@ -37,12 +37,12 @@ impl Addresses {
         }
     }
 
-    /// Other addresses of a leader over the same tablets.
+    /// Returns new addresses for another leader over the same tablets.
     pub fn other_leader(&self) -> Self {
         Self { sources: self.sources.clone(), replicas: self.replicas.clone(), ..Self::new() }
     }
 
-    /// A daemon's configuration: the streams that it polls, and its part of the leadership.
+    /// Returns the configuration of a daemon that polls the streams `polls`. `leadership` has its `[leader]` and `[log]` sections.
     pub fn daemon(&self, polls: &[usize], leadership: &str, admin: u16) -> String {
         let poll: Vec<_> = polls.iter().map(|stream| format!("shard-{stream}")).collect();
         let mut config = format!(
@@ -50,21 +50,21 @@ impl Addresses {
              [source]\nkind = \"cdc\"\npoll = {poll:?}\n",
             free_port()
         );
-        for (number, port) in self.sources.iter().enumerate() {
-            // A tablet's WAL goes by its number in the source's log.
+        for (index, port) in self.sources.iter().enumerate() {
+            // A tablet's WAL is named after the tablet's ID in the source's transaction log.
             let tablet =
-                format!("name = \"shard-{number}\"\nurl = \"http://127.0.0.1:{port}\"\ntablet = \"r{number}\"");
+                format!("name = \"shard-{index}\"\nurl = \"http://127.0.0.1:{port}\"\ntablet = \"r{index}\"");
             writeln!(config, "[[source.tablets]]\n{tablet}").unwrap();
         }
         config.push_str("[replica]\nkind = \"grpc\"\n");
-        for (number, port) in self.replicas.iter().enumerate() {
-            let tablet = format!("name = \"replica-{number}\"\nurl = \"http://127.0.0.1:{port}\"");
+        for (index, port) in self.replicas.iter().enumerate() {
+            let tablet = format!("name = \"replica-{index}\"\nurl = \"http://127.0.0.1:{port}\"");
             writeln!(config, "[[replica.tablets]]\n{tablet}").unwrap();
         }
         config
     }
 
-    /// The configuration of a leader with its log in this file.
+    /// Returns the configuration of a leader whose transaction log is this SQLite file.
     pub fn leading(&self, log: &std::path::Path) -> String {
         let leadership =
             format!("[leader]\nlisten = \"127.0.0.1:{}\"\n[log]\nkind = \"sqlite\"\npath = {log:?}", self.leader);
@@ -77,7 +77,7 @@ impl Addresses {
         self.daemon(polls, &leadership, free_port())
     }
 
-    /// The configuration of a second replica, in one process, of the first.
+    /// Returns the configuration of a single-process second replica that replicates the first.
     pub fn chained(&self) -> String {
         let mut config = format!(
             "[admin]\nlisten = \"127.0.0.1:{}\"\n[metrics]\nlisten = \"127.0.0.1:{}\"\n[source]\nkind = \"cdc\"\n\
@@ -85,8 +85,8 @@ impl Addresses {
             self.chained_admin,
             free_port()
         );
-        for (number, port) in self.replicas.iter().enumerate() {
-            let tablet = format!("name = \"part-{number}\"\nurl = \"http://127.0.0.1:{port}\"\ntablet = \"r{number}\"");
+        for (index, port) in self.replicas.iter().enumerate() {
+            let tablet = format!("name = \"part-{index}\"\nurl = \"http://127.0.0.1:{port}\"\ntablet = \"r{index}\"");
             writeln!(config, "[[source.tablets]]\n{tablet}").unwrap();
         }
         config
@@ -101,16 +101,15 @@ impl Addresses {
     }
 }
 
-/// The running constellation. `processes` holds the leader first, then the pullers, the source tablets, the replica
-/// tablets.
-pub struct Constellation {
+/// The running deployment. `processes` has the leader first, then the pullers, the source tablets and the replica tablets.
+pub struct Deployment {
     pub home: TempDir,
     pub at: Addresses,
     pub processes: Vec<Process>,
     pub upstream: Upstream,
 }
 
-impl Constellation {
+impl Deployment {
     pub fn start() -> Self {
         let home = tempfile::tempdir().unwrap();
         let at = Addresses::new();
@@ -137,33 +136,33 @@ impl Constellation {
         self.processes.push(Process::new(self.home.path(), "chained", "run", &self.at.chained()));
     }
 
-    /// What every process said last.
-    pub fn told(&self) -> String {
-        self.processes.iter().map(Process::told).collect()
+    /// Returns the last lines of every process's output.
+    pub fn log_tails(&self) -> String {
+        self.processes.iter().map(Process::log_tail).collect()
     }
 
-    /// Waits until a daemon's status is as wanted.
-    pub async fn status(&self, url: &str, what: &str, wanted: impl Fn(&Status) -> bool) -> Status {
-        let deadline = Instant::now() + PATIENCE;
+    /// Waits until a daemon's status satisfies `predicate`.
+    pub async fn status(&self, url: &str, what: &str, predicate: impl Fn(&Status) -> bool) -> Status {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let status = match AdminClient::connect(url).await {
                 Ok(mut client) => client.status().await,
                 Err(error) => Err(error),
             };
             if let Ok(status) = &status
-                && wanted(status)
+                && predicate(status)
             {
                 return status.clone();
             }
             if Instant::now() > deadline {
                 let status = status.map_or_else(|error| error.to_string(), |status| status.to_string());
-                panic!("{what}: not so within {PATIENCE:?}\n{status}\n{}", self.told());
+                panic!("{what}: not so within {TIMEOUT:?}\n{status}\n{}", self.log_tails());
             }
             sleep(Duration::from_millis(100)).await;
         }
     }
 
-    /// Waits until everything that the source committed is safe at a replica.
+    /// Waits until a replica's safe time has reached the source's last commit.
     pub async fn caught_up(&self, url: &str) {
         let end = self.upstream.history.end();
         self.status(url, "the replica catches up", |status| status.safe_time.is_some_and(|safe| safe >= end)).await;
@@ -177,16 +176,16 @@ impl Constellation {
         self.status(url, "every stream runs", all).await;
     }
 
-    /// Every version that the replica's tablets hold.
+    /// Returns every row version that the replica tablets store.
     pub async fn replicated(&self) -> BTreeMap<(usize, HybridTime), i64> {
         use untorn::record::{LogPosition, TableId};
         use untorn::tablet::{ReadPoint, TabletLeader, grpc::GrpcTablet};
         let mut versions = BTreeMap::new();
-        for (number, port) in self.at.replicas.iter().enumerate() {
-            let tablet = GrpcTablet::new(&format!("http://127.0.0.1:{port}"), &format!("replica-{number}")).unwrap();
-            let position: LogPosition = tablet.sync().await.unwrap().heard;
+        for (index, port) in self.at.replicas.iter().enumerate() {
+            let tablet = GrpcTablet::new(&format!("http://127.0.0.1:{port}"), &format!("replica-{index}")).unwrap();
+            let position: LogPosition = tablet.sync().await.unwrap().received;
             let at = ReadPoint { position, time: HybridTime::MAX };
-            // The first table that the log heard of.
+            // Table 0 is the first table that the transaction log registered.
             for (account, time, balance) in upstream::history_of(&tablet, TableId(0), at).await {
                 assert_eq!(versions.insert((account, time), balance), None, "a version is there twice");
             }

@@ -1,4 +1,4 @@
-//! The built binary as a daemon, and its commands as people call them.
+//! Runs the built binary as a daemon, and runs its commands as a user would.
 
 use super::postgres::Postgres;
 pub use super::process::free_port;
@@ -10,12 +10,12 @@ use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-/// How long anything may take before a test gives up: no property, only a bound.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+/// The timeout of every wait. It only bounds the test and is not a property under test.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A process of the binary with its own folder. Dropping it kills the process.
+/// An untorn process with its own temporary directory. The process is killed on drop.
 pub struct Daemon {
-    folder: TempDir,
+    dir: TempDir,
     admin: u16,
     listeners: String,
     metrics: u16,
@@ -23,13 +23,13 @@ pub struct Daemon {
     process: Option<Child>,
 }
 
-/// A source tablet's section; its slot has its name, with an underscore.
+/// Returns a source tablet's configuration section. The slot has the tablet's name, with underscores for hyphens.
 pub fn source_tablet(name: &str, url: &str) -> String {
     let slot = name.replace('-', "_");
     format!("[[source.tablets]]\nname = \"{name}\"\nurl = \"{url}\"\npublication = \"untorn\"\nslot = \"{slot}\"\n")
 }
 
-/// A source of these servers, each called `shard-a`, `shard-b`, …
+/// Returns a `[source]` section for these servers, which are named `shard-a`, `shard-b`, …
 pub fn source_of(servers: &[Postgres]) -> String {
     let shards = servers.iter().zip('a'..).map(|(server, letter)| {
         let url = server.url("postgres");
@@ -38,7 +38,7 @@ pub fn source_of(servers: &[Postgres]) -> String {
     format!("[source]\nkind = \"postgres\"\n{}", shards.collect::<String>())
 }
 
-/// What follows `[replica]` for a server in which the tables are created.
+/// Returns the body of `[replica]` for a PostgreSQL server on which untorn creates the tables.
 pub fn postgres_replica(server: &Postgres) -> String {
     format!(
         "kind = 'postgres'\nmissing_tables = 'create'\n[[replica.servers]]\nname = 'r'\nurl = '{}'\n",
@@ -47,7 +47,7 @@ pub fn postgres_replica(server: &Postgres) -> String {
 }
 
 impl Daemon {
-    /// `untorn run` with these sections beside `data_dir` and the listeners. It is not started.
+    /// Configures `untorn run` with these sections plus `data_dir` and the listeners, without starting it.
     pub fn new(sections: &str) -> Self {
         let (admin, metrics) = (free_port(), free_port());
         let listeners =
@@ -57,20 +57,20 @@ impl Daemon {
         daemon
     }
 
-    /// Another one on the same data folder, with listeners of its own. It is not started.
-    pub fn beside(&self, sections: &str) -> Self {
+    /// Configures another daemon with the same data directory and its own listeners, without starting it.
+    pub fn with_same_data_dir(&self, sections: &str) -> Self {
         let other = Self::new(sections);
         let text = format!("data_dir = {:?}\n{sections}{}", self.data(), other.listeners);
         std::fs::write(other.config(), text).expect("the configuration can be written");
         other
     }
 
-    /// `untorn tablet` that serves these tablets, started, and where it listens.
+    /// Starts `untorn tablet` for these tablets, and returns it with its port.
     pub fn tablets(names: &[&str]) -> (Self, u16) {
         Self::tablets_under(names, &[])
     }
 
-    /// As [`Daemon::tablets`], started as [`Daemon::start_under`] does it.
+    /// Like [`Daemon::tablets`], but started through a wrapper as in [`Daemon::start_under`].
     pub fn tablets_under(names: &[&str], wrapper: &[String]) -> (Self, u16) {
         let (port, metrics) = (free_port(), free_port());
         let mut server = Self::of(
@@ -87,41 +87,41 @@ impl Daemon {
     }
 
     fn of(command: &'static str, admin: u16, metrics: u16, sections: &str) -> Self {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let daemon = Self { folder, admin, listeners: String::new(), metrics, command, process: None };
+        let dir = tempfile::tempdir().expect("a temporary folder");
+        let daemon = Self { dir, admin, listeners: String::new(), metrics, command, process: None };
         daemon.configure(sections);
         daemon
     }
 
-    /// Gives an `untorn run` other sections at its next start.
+    /// Replaces the configuration sections of an `untorn run` for its next start.
     pub fn reconfigure(&self, sections: &str) {
         self.configure(&format!("{sections}{}", self.listeners));
     }
 
-    /// Writes the configuration anew.
+    /// Overwrites the configuration file.
     fn configure(&self, sections: &str) {
         let text = format!("data_dir = {:?}\n{sections}", self.data());
         std::fs::write(self.config(), text).expect("the configuration can be written");
     }
 
-    /// Its data folder, which it makes when it starts.
+    /// Returns the data directory, which the daemon creates when it starts.
     pub fn data(&self) -> PathBuf {
-        self.folder.path().join("data")
+        self.dir.path().join("data")
     }
 
-    /// Whether it has ended by itself, and how.
-    pub fn has_ended(&mut self) -> Option<ExitStatus> {
+    /// Returns the exit status if the process has exited by itself.
+    pub fn try_wait(&mut self) -> Option<ExitStatus> {
         let status = self.process.as_mut().and_then(|process| process.try_wait().expect("it can be waited for"));
         self.process.take_if(|_| status.is_some());
         status
     }
 
-    /// Waits for its end by itself.
-    pub async fn ended(&mut self) -> ExitStatus {
+    /// Waits until the process exits by itself.
+    pub async fn until_exit(&mut self) -> ExitStatus {
         assert!(self.process.is_some(), "it runs");
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
-            if let Some(status) = self.has_ended() {
+            if let Some(status) = self.try_wait() {
                 return status;
             }
             assert!(Instant::now() < deadline, "it does not end\n{}", self.log());
@@ -130,23 +130,23 @@ impl Daemon {
     }
 
     pub fn config(&self) -> PathBuf {
-        self.folder.path().join("untorn.toml")
+        self.dir.path().join("untorn.toml")
     }
 
-    /// Starts the process; what it says is added to its log.
+    /// Starts the process. Its standard error is appended to its log.
     pub fn start(&mut self) {
         self.start_under(&[]);
     }
 
-    /// Starts it by a program that runs what its last arguments say.
+    /// Starts the process through a wrapper program, which gets the command line as its last arguments.
     pub fn start_under(&mut self, wrapper: &[String]) {
         assert!(self.process.is_none(), "it runs");
-        let log = File::options().create(true).append(true).open(self.folder.path().join("log")).expect("a log file");
+        let log = File::options().create(true).append(true).open(self.dir.path().join("log")).expect("a log file");
         let mut command = match wrapper {
             [] => binary(),
             [program, arguments @ ..] => {
                 let mut command = clean(Command::new(program));
-                command.args(arguments).arg(built());
+                command.args(arguments).arg(binary_path());
                 command
             }
         };
@@ -169,13 +169,13 @@ impl Daemon {
         assert!(sent.expect("kill runs").success());
     }
 
-    /// Sends SIGTERM, and waits for its end.
+    /// Sends SIGTERM and waits for the process to exit.
     pub fn terminate(&mut self) -> ExitStatus {
         self.signal("TERM");
         self.process.take().expect("it runs").wait().expect("it ends")
     }
 
-    /// Its resident memory, in bytes.
+    /// Returns the process's resident memory in bytes.
     pub fn resident(&self) -> u64 {
         let process = self.process.as_ref().expect("it runs");
         let status = std::fs::read_to_string(format!("/proc/{}/status", process.id())).expect("it has a status");
@@ -193,82 +193,82 @@ impl Daemon {
         names.map(|name| name.trim_end().to_owned()).collect()
     }
 
-    /// What its data folder takes, in bytes.
+    /// Returns the disk usage of the data directory in bytes.
     pub fn on_disk(&self) -> u64 {
         let output = Command::new("du").arg("-sB1").arg(self.data()).output().expect("du runs");
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         text.split_whitespace().next().and_then(|bytes| bytes.parse().ok()).expect("a number")
     }
 
-    /// What the process said so far.
+    /// Returns what the process has logged so far.
     pub fn log(&self) -> String {
-        std::fs::read_to_string(self.folder.path().join("log")).unwrap_or_default()
+        std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
     }
 
     pub fn admin_url(&self) -> String {
         format!("http://127.0.0.1:{}", self.admin)
     }
 
-    /// Runs a command against it.
-    pub fn ask(&self, arguments: &[&str]) -> Output {
+    /// Runs an untorn command against the daemon's admin address.
+    pub fn admin_command(&self, arguments: &[&str]) -> Output {
         let mut command = binary();
         command.args(arguments).arg("--admin").arg(self.admin_url());
         tokio::task::block_in_place(|| command.output().expect("the binary runs"))
     }
 
-    /// Runs a command with its configuration.
-    pub fn configured(&self, arguments: &[&str]) -> Output {
+    /// Runs an untorn command with the daemon's configuration file.
+    pub fn config_command(&self, arguments: &[&str]) -> Output {
         let mut command = binary();
         command.args(arguments).arg("--config").arg(self.config());
         tokio::task::block_in_place(|| command.output().expect("the binary runs"))
     }
 
-    /// Where it serves its metrics, on 127.0.0.1.
+    /// Returns the port of the metrics listener on 127.0.0.1.
     pub fn metrics_port(&self) -> u16 {
         self.metrics
     }
 
-    /// What it exports for Prometheus; empty while it does not listen.
+    /// Returns the Prometheus metrics, or an empty string while the daemon is not listening.
     pub fn metrics(&self) -> String {
-        let ask = || -> std::io::Result<String> {
+        let scrape = || -> std::io::Result<String> {
             let mut connection = std::net::TcpStream::connect(("127.0.0.1", self.metrics))?;
             connection.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
             let mut text = String::new();
             connection.read_to_string(&mut text)?;
             Ok(text)
         };
-        tokio::task::block_in_place(|| ask().unwrap_or_default())
+        tokio::task::block_in_place(|| scrape().unwrap_or_default())
     }
 
-    /// `status`, while it answers.
+    /// Returns the output of `untorn status`, or `None` if the daemon does not respond.
     pub fn status(&self) -> Option<Value> {
-        json_lines(&self.ask(&["status", "--format", "json"])).pop()
+        json_lines(&self.admin_command(&["status", "--format", "json"])).pop()
     }
 
-    /// Safe time, as `scan --at` takes it.
+    /// Returns the safe time in the format that `scan --at` accepts.
     pub fn safe_time(&self) -> String {
         let status = self.status().expect("it answers");
         status["safe_time"].as_str().expect("there is a safe time").to_owned()
     }
 
-    /// `explain`, every transaction that fits; none when it is not known.
+    /// Runs `untorn explain` and returns every matching transaction, or none if the name is unknown.
     pub fn explain(&self, transaction: &str) -> Vec<Value> {
-        json_lines(&self.ask(&["explain", transaction, "--format", "json"]))
+        json_lines(&self.admin_command(&["explain", transaction, "--format", "json"]))
     }
 
-    /// `scan`, when it exits 0: its whole output.
+    /// Runs `untorn scan` and returns its standard output, or its standard error if it fails.
     pub fn scan(&self, table: &str, at: &str, format: &str) -> Result<String, String> {
-        let output = self.ask(&["scan", "--table", table, "--at", at, "--format", format]);
+        let output = self.admin_command(&["scan", "--table", table, "--at", at, "--format", format]);
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("UTF-8");
         if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
     }
 
-    /// Waits until the status is as wanted, and answers it.
-    pub async fn until_status(&self, what: &str, wanted: impl Fn(&Value) -> bool) -> Value {
-        self.until(what, || self.status().filter(&wanted)).await
+    /// Waits until the status satisfies `predicate`, and returns it.
+    pub async fn until_status(&self, what: &str, predicate: impl Fn(&Value) -> bool) -> Value {
+        self.until(what, || self.status().filter(&predicate)).await
     }
 
-    /// Waits until it is ready and every copy is done.
+    /// Waits until the daemon is ready and every copy is done.
     pub async fn until_ready(&self) {
         self.until_status("ready", |status| {
             let streams = status["streams"].as_array().expect("streams");
@@ -277,35 +277,35 @@ impl Daemon {
         .await;
     }
 
-    /// Waits until some use of a transaction waits for this, and answers what it says.
+    /// Waits until a transaction of this name waits for `cause`, and returns its explanation.
     pub async fn until_waits_for(&self, transaction: &str, cause: &str, tablet: Option<&str>) -> Value {
         let what = format!("{transaction} waits for {cause} {tablet:?}");
-        let wanted = |found: &Value| {
+        let is_match = |found: &Value| {
             found["waits_for"]["cause"] == cause && tablet.is_none_or(|tablet| found["waits_for"]["tablet"] == tablet)
         };
-        self.until(&what, || self.explain(transaction).into_iter().find(wanted)).await
+        self.until(&what, || self.explain(transaction).into_iter().find(is_match)).await
     }
 
-    /// Waits until no use of a transaction waits for anything: applied, and perhaps forgotten.
-    pub async fn until_over(&self, transaction: &str) {
+    /// Waits until no transaction of this name waits for anything: each is applied, and perhaps garbage-collected.
+    pub async fn until_finished(&self, transaction: &str) {
         let what = format!("{transaction} is over");
         self.until(&what, || self.explain(transaction).iter().all(|found| found["waits_for"].is_null()).then_some(()))
             .await;
     }
 
-    /// Waits until there is an answer.
-    pub async fn until<T>(&self, what: &str, answer: impl Fn() -> Option<T>) -> T {
-        let begun = Instant::now();
+    /// Polls until `probe` returns `Some`.
+    pub async fn until<T>(&self, what: &str, probe: impl Fn() -> Option<T>) -> T {
+        let started_at = Instant::now();
         loop {
-            let asked = Instant::now();
-            if let Some(answer) = answer() {
-                return answer;
+            let polled_at = Instant::now();
+            if let Some(value) = probe() {
+                return value;
             }
-            if begun.elapsed() > PATIENCE {
-                let status = self.ask(&["status"]);
+            if started_at.elapsed() > WAIT_TIMEOUT {
+                let status = self.admin_command(&["status"]);
                 panic!("never: {what}\n{}\n{}", String::from_utf8_lossy(&status.stdout), self.log());
             }
-            super::pace::ask_later(begun, asked).await;
+            super::pace::back_off(started_at, polled_at).await;
         }
     }
 }
@@ -321,9 +321,9 @@ impl Drop for Daemon {
     }
 }
 
-/// The binary, without the keys in the environment of whoever runs the tests.
+/// Returns a command for the binary, without the developer's `UNTORN*` and `PG*` environment variables.
 pub fn binary() -> Command {
-    clean(Command::new(built()))
+    clean(Command::new(binary_path()))
 }
 
 fn clean(mut command: Command) -> Command {
@@ -333,22 +333,21 @@ fn clean(mut command: Command) -> Command {
     command
 }
 
-/// A command whose configuration keeps its data in this folder, and listens where there is room: the machine's own folders and
-/// ports are in use.
-pub fn at_home(command: &mut Command, folder: &std::path::Path) {
-    command.env("UNTORN__DATA_DIR", folder.join("data"));
+/// Makes a command store its data in `dir` and listen on free ports, because the default directories and ports may be in use.
+pub fn isolate_in(command: &mut Command, dir: &std::path::Path) {
+    command.env("UNTORN__DATA_DIR", dir.join("data"));
     for key in ["UNTORN__ADMIN__LISTEN", "UNTORN__METRICS__LISTEN"] {
         command.env(key, "127.0.0.1:0");
     }
 }
 
-/// The built binary: the one that Cargo names to tests, or the one beside the program that runs.
-pub fn built() -> PathBuf {
-    let beside = || std::env::current_exe().expect("a program has a path").ancestors().nth(2).map(|f| f.join("untorn"));
-    option_env!("CARGO_BIN_EXE_untorn").map(PathBuf::from).or_else(beside).expect("a program stands in a folder")
+/// Returns the path of the binary: the one that Cargo passes to tests, or else the one in the running program's target directory.
+pub fn binary_path() -> PathBuf {
+    let in_target_dir = || std::env::current_exe().expect("a program has a path").ancestors().nth(2).map(|f| f.join("untorn"));
+    option_env!("CARGO_BIN_EXE_untorn").map(PathBuf::from).or_else(in_target_dir).expect("a program stands in a folder")
 }
 
-/// Standard output, a JSON value a line.
+/// Parses standard output as one JSON value per line.
 pub fn json_lines(output: &Output) -> Vec<Value> {
     let lines = output.stdout.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
     lines.map(|line| serde_json::from_slice(line).expect("standard output carries JSON and nothing else")).collect()

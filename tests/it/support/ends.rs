@@ -1,26 +1,26 @@
-//! Scripts of SQL that run at both ends of a replication: a source server, and one replica of each kind beside each other.
+//! Runs SQL scripts on both ends of a replication: a source server, and one replica of each kind side by side.
 
-use super::compare::{Difference, Published, differences, published, whole};
+use super::compare::{Difference, Published, differences, published, unfiltered};
 use super::daemon::{Daemon, source_tablet};
 use super::postgres::Postgres;
-use super::script::{Act, Script};
+use super::script::{Action, Script};
 use serde_json::Value;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use tokio_postgres::{Client, SimpleQueryMessage};
 
-/// How long a replica may take to reach what its source has committed: no property, only a bound.
-const REACHED: Duration = Duration::from_secs(60);
-/// How long a stream must stand still before that is taken for its end: many causes pass by themselves.
-const STOPPED: Duration = Duration::from_secs(4);
-/// The same where a script is to go on, and may mend it.
-const PAUSED: Duration = Duration::from_secs(1);
-/// How long it may wait for the same cause before that is taken for its end.
-const STEADY: Duration = Duration::from_secs(12);
-/// How often a replica is mended as untorn says before that is taken for its end.
-const MENDED: usize = 6;
-/// How long a daemon may be silent before that is taken for its end.
-const SILENT: Duration = Duration::from_secs(10);
+/// How long a replica may take to catch up with its source. It only bounds the test.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a stream must stay stopped before that counts as final. Many causes are transient.
+const FINAL_STOP_TIMEOUT: Duration = Duration::from_secs(4);
+/// The same in the middle of a script, whose later steps may fix the cause.
+const SETTLE_STOP_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a stream may report the same cause before that counts as final.
+const SAME_CAUSE_TIMEOUT: Duration = Duration::from_secs(12);
+/// How many of untorn's remedies are applied to a replica before a stop counts as final.
+const REMEDIES_MAX: usize = 6;
+/// How long a daemon may be unresponsive before that counts as final.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A replica's kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -29,84 +29,83 @@ pub enum Kind {
     Postgres,
 }
 
-/// What a script came to at one replica.
+/// The result of a script on one replica.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Verdict {
-    /// It holds what the source holds.
+pub enum ReplicaResult {
+    /// The replica equals the source.
     Same,
-    /// `untorn check --connect` names what does not go.
+    /// `untorn check --connect` reported these errors in advance.
     Foreseen(String),
-    /// A stream stands still, and says why.
+    /// A stream has stopped with this cause.
     Stopped(String),
-    /// It is ready, and holds something else.
+    /// The replica has caught up but differs from the source.
     Differs(Vec<Difference>),
-    /// Neither stopped nor there.
+    /// The replica neither stopped nor caught up in time.
     Late(String),
 }
 
-/// The two servers, on which many scripts run at the same time.
-pub struct Ends {
+/// A source server and a replica server, on which many scripts run concurrently.
+pub struct ServerPair {
     pub source: Postgres,
     pub replica: Postgres,
-    /// Whoever looks after the replica's server does what untorn says, where a stream stands still in the end.
-    pub heeds: bool,
+    /// Whether to apply untorn's remedies, as the replica's operator would, if a stream is stopped at the end of a script.
+    pub applies_remedies: bool,
 }
 
-impl Ends {
-    /// Starts both.
+impl ServerPair {
+    /// Starts both servers.
     pub async fn start(settings: &[&str]) -> Self {
-        let roomy = ["max_connections=200", "max_wal_senders=60", "max_replication_slots=60", "wal_sender_timeout=0"];
-        let settings = [&roomy, settings].concat();
+        let high_limits = ["max_connections=200", "max_wal_senders=60", "max_replication_slots=60", "wal_sender_timeout=0"];
+        let settings = [&high_limits, settings].concat();
         let (source, replica) = tokio::join!(Postgres::start_with(&settings), Postgres::start_with(&settings));
-        Self { source, replica, heeds: false }
+        Self { source, replica, applies_remedies: false }
     }
 
-    /// Runs a script in databases of this name, and answers what it came to at each kind of replica, with what the source
-    /// refused: that is not there to be replicated.
-    pub async fn play(&self, name: &str, script: &Script, kinds: &[Kind], patience: Duration) -> Outcome {
-        let mut play = Play::begin(self, name, script, kinds).await;
-        for (at, act) in script.acts.iter().enumerate() {
-            play.at = at;
-            play.act(act).await;
+    /// Runs a script in databases of this name. Returns the result for each kind of replica, and the statements that were rejected and thus have nothing to replicate.
+    pub async fn run_script(&self, name: &str, script: &Script, kinds: &[Kind], timeout: Duration) -> Outcome {
+        let mut run = ScriptRun::begin(self, name, script, kinds).await;
+        for (at, action) in script.acts.iter().enumerate() {
+            run.at = at;
+            run.perform(action).await;
         }
-        let verdicts = play.verdicts(script, patience).await;
-        let apart = play.apart(&script.apart).await;
-        let refused = std::mem::take(&mut play.refused);
-        play.end().await;
-        Outcome { verdicts, apart, refused }
+        let results = run.results(script, timeout).await;
+        let apart = run.apart(&script.apart).await;
+        let refused = std::mem::take(&mut run.refused);
+        run.end().await;
+        Outcome { results, apart, refused }
     }
 }
 
-/// What a script came to.
+/// The outcome of a script.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    pub verdicts: Vec<(Kind, Verdict)>,
-    /// How the relations differ that are compared on their own.
+    pub results: Vec<(Kind, ReplicaResult)>,
+    /// The differences in the relations that are compared separately.
     pub apart: Vec<(Kind, Vec<Difference>)>,
-    /// Statements that a server refused, with its words, by their place in the script.
+    /// The statements that a server rejected: the index in the script, and the statement with the error message.
     pub refused: Vec<(usize, String)>,
 }
 
-struct Play<'a> {
-    ends: &'a Ends,
+struct ScriptRun<'a> {
+    servers: &'a ServerPair,
     name: String,
     source: Client,
     replica: Client,
     daemons: Vec<(Kind, Daemon)>,
     foreseen: Vec<(Kind, String)>,
     refused: Vec<(usize, String)>,
-    /// The place in the script.
+    /// The index of the current step in the script.
     at: usize,
-    /// Whether the source is inside of a transaction.
-    inside: bool,
-    /// Whether it took the statement or transaction before.
-    taken: bool,
-    marks: u32,
+    /// Whether the source session is in a transaction.
+    in_transaction: bool,
+    /// Whether the source accepted the previous statement or transaction.
+    was_accepted: bool,
+    sentinels: u32,
 }
 
-impl<'a> Play<'a> {
-    async fn begin(ends: &'a Ends, name: &str, script: &Script, kinds: &[Kind]) -> Self {
-        for (server, options) in [(&ends.source, &script.source), (&ends.replica, &script.replica)] {
+impl<'a> ScriptRun<'a> {
+    async fn begin(servers: &'a ServerPair, name: &str, script: &Script, kinds: &[Kind]) -> Self {
+        for (server, options) in [(&servers.source, &script.source), (&servers.replica, &script.replica)] {
             let session = server.connect().await;
             for sql in [
                 format!("DROP DATABASE IF EXISTS {name} WITH (FORCE)"),
@@ -115,14 +114,14 @@ impl<'a> Play<'a> {
                 session.batch_execute(&sql).await.unwrap_or_else(|error| panic!("{sql}: {error:?}"));
             }
         }
-        let (source, replica) = (ends.source.connect_to(name).await, ends.replica.connect_to(name).await);
+        let (source, replica) = (servers.source.connect_to(name).await, servers.replica.connect_to(name).await);
         for session in [&source, &replica] {
             session.batch_execute("CREATE TABLE public.settled (mark int PRIMARY KEY)").await.expect("a table");
         }
-        let daemons = kinds.iter().map(|kind| (*kind, Daemon::new(&sections(ends, name, *kind)))).collect();
+        let daemons = kinds.iter().map(|kind| (*kind, Daemon::new(&sections(servers, name, *kind)))).collect();
         let (foreseen, refused) = (Vec::new(), Vec::new());
         Self {
-            ends,
+            servers,
             name: name.to_owned(),
             source,
             replica,
@@ -130,35 +129,35 @@ impl<'a> Play<'a> {
             foreseen,
             refused,
             at: 0,
-            inside: false,
-            taken: true,
-            marks: 0,
+            in_transaction: false,
+            was_accepted: true,
+            sentinels: 0,
         }
     }
 
-    async fn act(&mut self, act: &Act) {
-        match act {
-            Act::Source(sql) => self.at_source(sql).await,
-            Act::Replica(sql) => self.at_replica(sql).await,
-            Act::Both(sql) => {
+    async fn perform(&mut self, action: &Action) {
+        match action {
+            Action::Source(sql) => self.at_source(sql).await,
+            Action::Replica(sql) => self.at_replica(sql).await,
+            Action::Both(sql) => {
                 self.at_source(sql).await;
-                if self.taken {
+                if self.was_accepted {
                     self.at_replica(sql).await;
                 }
             }
-            Act::Follow(sql) => {
-                if self.taken {
+            Action::Follow(sql) => {
+                if self.was_accepted {
                     self.at_replica(sql).await;
                 }
             }
-            Act::Start => self.start(),
-            Act::Settle => {
-                let mark = self.mark().await;
+            Action::Start => self.start(),
+            Action::Settle => {
+                let sentinel = self.write_sentinel().await;
                 for (kind, daemon) in &self.daemons {
-                    self.until_reached(*kind, daemon, mark, PAUSED).await;
+                    self.until_reached(*kind, daemon, sentinel, SETTLE_STOP_TIMEOUT).await;
                 }
             }
-            Act::Restart => {
+            Action::Restart => {
                 for (_, daemon) in &mut self.daemons {
                     daemon.until("it answers", || daemon.status()).await;
                     daemon.kill();
@@ -169,115 +168,115 @@ impl<'a> Play<'a> {
     }
 
     async fn at_source(&mut self, sql: &str) {
-        self.taken |= !self.inside;
+        self.was_accepted |= !self.in_transaction;
         if let Err(error) = self.source.batch_execute(sql).await {
-            self.refused.push((self.at, format!("{sql}: {}", said(&error))));
-            self.taken = false;
+            self.refused.push((self.at, format!("{sql}: {}", error_message(&error))));
+            self.was_accepted = false;
         }
-        self.inside = match sql {
+        self.in_transaction = match sql {
             "BEGIN" => true,
             "COMMIT" | "ROLLBACK" => false,
-            _ => self.inside && !sql.starts_with("PREPARE TRANSACTION"),
+            _ => self.in_transaction && !sql.starts_with("PREPARE TRANSACTION"),
         };
     }
 
-    /// What is refused here is seen in what is missing.
+    /// A statement that the replica rejects shows up later as missing data.
     async fn at_replica(&mut self, sql: &str) {
         if let Err(error) = self.replica.batch_execute(sql).await {
-            self.refused.push((self.at, format!("at the replica: {sql}: {}", said(&error))));
+            self.refused.push((self.at, format!("at the replica: {sql}: {}", error_message(&error))));
         }
     }
 
-    /// Starts the daemons that `untorn check --connect` has nothing against.
+    /// Starts the daemons for which `untorn check --connect` finds no errors.
     fn start(&mut self) {
         for (kind, mut daemon) in std::mem::take(&mut self.daemons) {
-            let faults = faults(&daemon);
-            if faults.is_empty() {
+            let errors = check_errors(&daemon);
+            if errors.is_empty() {
                 daemon.start();
                 self.daemons.push((kind, daemon));
             } else {
-                self.foreseen.push((kind, faults));
+                self.foreseen.push((kind, errors));
             }
         }
     }
 
-    /// Writes what the replicas have once they have everything before it.
-    async fn mark(&mut self) -> u32 {
-        self.marks += 1;
-        // A transaction that a script left open is over.
-        let mark = format!("INSERT INTO public.settled VALUES ({})", self.marks);
-        for sql in ["ROLLBACK", &mark] {
+    /// Writes a sentinel row and returns its value. A replica that has this row has everything before it.
+    async fn write_sentinel(&mut self) -> u32 {
+        self.sentinels += 1;
+        // Roll back any transaction that the script left open.
+        let insert = format!("INSERT INTO public.settled VALUES ({})", self.sentinels);
+        for sql in ["ROLLBACK", &insert] {
             self.source.batch_execute(sql).await.unwrap_or_else(|error| panic!("{sql}: {error:?}"));
         }
-        self.marks
+        self.sentinels
     }
 
-    /// Waits until a replica shows a mark; else why it does not. What stops for as long as `patience` has stopped.
-    async fn until_reached(&self, kind: Kind, daemon: &Daemon, mark: u32, patience: Duration) -> Option<Verdict> {
-        let begun = Instant::now();
-        let mut answered = begun;
+    /// Waits until a sentinel is visible on a replica, or returns why it is not. A stream counts as stopped after `timeout`.
+    async fn until_reached(&self, kind: Kind, daemon: &Daemon, sentinel: u32, timeout: Duration) -> Option<ReplicaResult> {
+        let started_at = Instant::now();
+        let mut responded_at = started_at;
         let mut stopped: Option<Instant> = None;
         let mut steady: Option<(String, Instant)> = None;
         loop {
-            if self.shows(kind, daemon, mark).await {
+            if self.has_sentinel(kind, daemon, sentinel).await {
                 return None;
             }
             let status = daemon.status();
             if status.is_some() {
-                answered = Instant::now();
+                responded_at = Instant::now();
             }
             let stream = status.as_ref().map_or(&Value::Null, |status| &status["streams"][0]);
             let cause = ["/cause", "/copy/cause"].iter().find_map(|cause| stream.pointer(cause)?.as_str());
             if stream["state"] == "stopped" || stream["copy"]["state"] == "stopped" {
-                if stopped.get_or_insert_with(Instant::now).elapsed() > patience {
-                    return Some(Verdict::Stopped(cause.unwrap_or_default().to_owned()));
+                if stopped.get_or_insert_with(Instant::now).elapsed() > timeout {
+                    return Some(ReplicaResult::Stopped(cause.unwrap_or_default().to_owned()));
                 }
-                daemon.ask(&["retry"]);
+                daemon.admin_command(&["retry"]);
             } else {
                 stopped = None;
             }
-            // The same words again and again: it waits for somebody who mends that.
+            // A cause that does not change means that the stream is waiting for an operator.
             match cause {
                 Some(cause) if steady.as_ref().is_some_and(|(same, _)| same == cause) => {}
                 _ => steady = cause.map(|cause| (cause.to_owned(), Instant::now())),
             }
             if let Some((cause, since)) = &steady
-                && since.elapsed() > STEADY
+                && since.elapsed() > SAME_CAUSE_TIMEOUT
             {
-                return Some(Verdict::Stopped(cause.clone()));
+                return Some(ReplicaResult::Stopped(cause.clone()));
             }
-            if begun.elapsed() > REACHED || answered.elapsed() > SILENT {
+            if started_at.elapsed() > CATCH_UP_TIMEOUT || responded_at.elapsed() > RESPONSE_TIMEOUT {
                 let log = daemon.log();
                 let last: Vec<&str> = log.lines().rev().take(5).collect();
-                return Some(Verdict::Late(format!("{cause:?}; {stream}; {last:#?}")));
+                return Some(ReplicaResult::Late(format!("{cause:?}; {stream}; {last:#?}")));
             }
             sleep(Duration::from_millis(100)).await;
         }
     }
 
-    async fn shows(&self, kind: Kind, daemon: &Daemon, mark: u32) -> bool {
+    async fn has_sentinel(&self, kind: Kind, daemon: &Daemon, sentinel: u32) -> bool {
         match kind {
             Kind::Embedded => daemon
                 .scan("public.settled", "latest", "csv")
-                .is_ok_and(|rows| rows.lines().any(|row| row == mark.to_string())),
+                .is_ok_and(|rows| rows.lines().any(|row| row == sentinel.to_string())),
             Kind::Postgres => {
-                let sql = format!("SELECT mark FROM public.settled WHERE mark = {mark}");
-                let answer = self.replica.simple_query(&sql).await.unwrap_or_default();
-                answer.iter().any(|message| matches!(message, SimpleQueryMessage::Row(_)))
+                let sql = format!("SELECT mark FROM public.settled WHERE mark = {sentinel}");
+                let messages = self.replica.simple_query(&sql).await.unwrap_or_default();
+                messages.iter().any(|message| matches!(message, SimpleQueryMessage::Row(_)))
             }
         }
     }
 
-    async fn verdicts(&mut self, script: &Script, patience: Duration) -> Vec<(Kind, Verdict)> {
-        let mark = self.mark().await;
+    async fn results(&mut self, script: &Script, timeout: Duration) -> Vec<(Kind, ReplicaResult)> {
+        let sentinel = self.write_sentinel().await;
         let mut tables = published(&self.source).await;
         tables.retain(|table| !script.apart.contains(&table.sql));
-        let mut verdicts: Vec<_> =
-            self.foreseen.iter().map(|(kind, faults)| (*kind, Verdict::Foreseen(faults.clone()))).collect();
+        let mut results: Vec<_> =
+            self.foreseen.iter().map(|(kind, errors)| (*kind, ReplicaResult::Foreseen(errors.clone()))).collect();
         for (kind, daemon) in &self.daemons {
-            verdicts.push((*kind, self.verdict(*kind, daemon, mark, &tables, patience).await));
+            results.push((*kind, self.result(*kind, daemon, sentinel, &tables, timeout).await));
         }
-        verdicts
+        results
     }
 
     async fn apart(&self, relations: &[String]) -> Vec<(Kind, Vec<Difference>)> {
@@ -285,7 +284,7 @@ impl<'a> Play<'a> {
         if relations.is_empty() {
             return found;
         }
-        let relations = whole(&self.source, relations).await;
+        let relations = unfiltered(&self.source, relations).await;
         for (kind, daemon) in &self.daemons {
             let replica = matches!(kind, Kind::Postgres).then_some(&self.replica);
             found.push((*kind, differences(&self.source, daemon, replica, &relations).await));
@@ -293,60 +292,60 @@ impl<'a> Play<'a> {
         found
     }
 
-    /// Tables that are copied again, because they were altered, are what they were for a while.
-    async fn verdict(
+    /// Returns one replica's result. The comparison is retried until `timeout`, because an altered table keeps its old contents while it is recopied.
+    async fn result(
         &self,
         kind: Kind,
         daemon: &Daemon,
-        mark: u32,
+        sentinel: u32,
         tables: &[Published],
-        patience: Duration,
-    ) -> Verdict {
-        let mut mended = 0;
-        while let Some(verdict) = self.until_reached(kind, daemon, mark, STOPPED).await {
-            let Verdict::Stopped(cause) = &verdict else { return verdict };
-            mended += 1;
-            if !self.ends.heeds || mended > MENDED || !self.mend(cause, daemon, tables).await {
-                return verdict;
+        timeout: Duration,
+    ) -> ReplicaResult {
+        let mut remedies = 0;
+        while let Some(result) = self.until_reached(kind, daemon, sentinel, FINAL_STOP_TIMEOUT).await {
+            let ReplicaResult::Stopped(cause) = &result else { return result };
+            remedies += 1;
+            if !self.servers.applies_remedies || remedies > REMEDIES_MAX || !self.apply_remedy(cause, daemon, tables).await {
+                return result;
             }
         }
-        let begun = Instant::now();
+        let started_at = Instant::now();
         loop {
             let replica = matches!(kind, Kind::Postgres).then_some(&self.replica);
             let found = differences(&self.source, daemon, replica, tables).await;
             if found.is_empty() {
-                return Verdict::Same;
+                return ReplicaResult::Same;
             }
-            if begun.elapsed() > patience {
+            if started_at.elapsed() > timeout {
                 let status = daemon.status();
                 let stream = status.as_ref().map_or(&Value::Null, |status| &status["streams"][0]);
                 return match stream["cause"].as_str().or(stream["copy"]["cause"].as_str()) {
-                    Some(cause) if stream["state"] == "stopped" => Verdict::Stopped(cause.to_owned()),
-                    _ => Verdict::Differs(found),
+                    Some(cause) if stream["state"] == "stopped" => ReplicaResult::Stopped(cause.to_owned()),
+                    _ => ReplicaResult::Differs(found),
                 };
             }
             sleep(Duration::from_millis(200)).await;
         }
     }
 
-    /// Does what untorn says of a transaction that the replica's server refuses; whether it said anything.
-    async fn mend(&self, cause: &str, daemon: &Daemon, tables: &[Published]) -> bool {
+    /// Applies the remedy that untorn suggests for a transaction that the replica server rejects. Returns whether there was one and it succeeded.
+    async fn apply_remedy(&self, cause: &str, daemon: &Daemon, tables: &[Published]) -> bool {
         let between = |from: &str, to: &str| Some(cause.split_once(from)?.1.split(to).next()?.to_owned());
         if !cause.starts_with("replica tablet") {
             return false;
         }
         if let Some(sql) = between("run there:\n", "\n\n").or_else(|| between("; run: ", ";)")) {
-            return self.replica.batch_execute(&sql).await.is_ok() && daemon.ask(&["retry"]).status.success();
+            return self.replica.batch_execute(&sql).await.is_ok() && daemon.admin_command(&["retry"]).status.success();
         }
         let Some(skip) = between("`untorn skip ", "`") else { return false };
-        // What it wrote is missing then, and comes with copies.
-        daemon.ask(&["skip", &skip]).status.success()
-            && tables.iter().all(|table| daemon.ask(&["recopy", "--table", &table.name]).status.success())
+        // The skipped transaction's writes are now missing, and recopying restores them.
+        daemon.admin_command(&["skip", &skip]).status.success()
+            && tables.iter().all(|table| daemon.admin_command(&["recopy", "--table", &table.name]).status.success())
     }
 
-    /// Leaves nothing on the servers.
+    /// Drops the script's slots and databases.
     async fn end(self) {
-        let Self { ends, name, source, replica, daemons, .. } = self;
+        let Self { servers: ends, name, source, replica, daemons, .. } = self;
         drop((source, replica, daemons));
         let session = ends.source.connect().await;
         let slots = format!("SELECT slot_name FROM pg_replication_slots WHERE database = '{name}'");
@@ -366,27 +365,27 @@ impl<'a> Play<'a> {
     }
 }
 
-fn sections(ends: &Ends, name: &str, kind: Kind) -> String {
+fn sections(servers: &ServerPair, name: &str, kind: Kind) -> String {
     let (letter, replica) = match kind {
         Kind::Embedded => ("e", String::new()),
         Kind::Postgres => {
-            let url = ends.replica.url(name);
+            let url = servers.replica.url(name);
             ("p", format!("[replica]\nkind = \"postgres\"\n[[replica.tablets]]\nname = \"reports\"\nurl = \"{url}\"\n"))
         }
     };
-    let tablet = source_tablet(&format!("{name}-{letter}"), &ends.source.url(name));
+    let tablet = source_tablet(&format!("{name}-{letter}"), &servers.source.url(name));
     format!("[source]\nkind = \"postgres\"\n{tablet}{replica}")
 }
 
-/// What `untorn check --connect` finds wrong.
-fn faults(daemon: &Daemon) -> String {
-    let output = daemon.configured(&["check", "--connect", "--format", "json"]);
+/// Returns the errors that `untorn check --connect` finds.
+fn check_errors(daemon: &Daemon) -> String {
+    let output = daemon.config_command(&["check", "--connect", "--format", "json"]);
     let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{error}: {output:?}"));
-    let faults = report["faults"].as_array().expect("a list of faults");
-    let what = |fault: &Value| format!("{} ({})", fault["what"].as_str().unwrap_or_default(), fault["sql"]);
-    faults.iter().map(what).collect::<Vec<_>>().join("\n")
+    let errors = report["faults"].as_array().expect("a list of faults");
+    let what = |entry: &Value| format!("{} ({})", entry["what"].as_str().unwrap_or_default(), entry["sql"]);
+    errors.iter().map(what).collect::<Vec<_>>().join("\n")
 }
 
-fn said(error: &tokio_postgres::Error) -> String {
+fn error_message(error: &tokio_postgres::Error) -> String {
     error.as_db_error().map_or_else(|| error.to_string(), |error| error.message().to_owned())
 }

@@ -1,6 +1,6 @@
-//! Tables of one's own, at a daemon and in the test's process.
+//! Helpers for local tables, on a daemon or in the test process.
 
-use super::daemon::{Daemon, PATIENCE};
+use super::daemon::{Daemon, WAIT_TIMEOUT};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use untorn::admin::local::{LocalClient, RemoteTransaction};
@@ -13,7 +13,7 @@ use untorn::tablet::embedded;
 use untorn::tablet::engine::TabletOptions;
 use untorn::txn_log::MemoryLog;
 
-/// From `id int*, note text`: a star marks the key.
+/// Parses a column list such as `id int*, note text`. A star marks a key column.
 pub fn columns(text: &str) -> Vec<LocalColumn> {
     let column = |text: &str| {
         let (name, of) = text.split_once(' ').unwrap();
@@ -32,14 +32,14 @@ pub fn rows<T: ToString, const N: usize>(rows: impl IntoIterator<Item = [T; N]>)
     rows.into_iter().map(|row| row.iter().map(|cell| Some(cell.to_string())).collect()).collect()
 }
 
-/// A client of a daemon that answers by now.
+/// Waits until a daemon responds, and returns a client for it.
 pub async fn client_of(daemon: &Daemon) -> LocalClient {
     let client = LocalClient::new(&daemon.admin_url()).unwrap();
     daemon.until("it answers", || daemon.status()).await;
     client
 }
 
-/// A daemon with these sections, started.
+/// Starts a daemon with these sections, and returns it with a client.
 pub async fn started(sections: &str) -> (Daemon, LocalClient) {
     let mut daemon = Daemon::new(sections);
     daemon.start();
@@ -47,7 +47,7 @@ pub async fn started(sections: &str) -> (Daemon, LocalClient) {
     (daemon, client)
 }
 
-/// One transaction that puts these rows.
+/// Puts these rows in one transaction and commits it.
 pub async fn put(client: &LocalClient, table: &str, rows: &[Vec<Option<String>>]) -> RemoteTransaction {
     let transaction = client.begin().await.unwrap();
     transaction.put(table, rows).await.unwrap();
@@ -55,29 +55,29 @@ pub async fn put(client: &LocalClient, table: &str, rows: &[Vec<Option<String>>]
     transaction
 }
 
-/// Asserts why a call was refused, and that its message has these words.
+/// Asserts that a call was rejected for `reason`, with a message that contains `needle`.
 #[track_caller]
-pub fn refused<T: std::fmt::Debug>(answer: Result<T, LocalError>, reason: Reason, words: &str) -> LocalError {
-    let error = answer.unwrap_err();
-    assert!(error.reason == reason && error.message.contains(words), "{error:?}");
+pub fn refused<T: std::fmt::Debug>(result: Result<T, LocalError>, reason: Reason, needle: &str) -> LocalError {
+    let error = result.unwrap_err();
+    assert!(error.reason == reason && error.message.contains(needle), "{error:?}");
     error
 }
 
-/// Tries until there is an answer.
+/// Retries until `attempt` returns `Some`.
 pub async fn eventually<T>(what: &str, attempt: impl AsyncFn() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
-        if let Some(answer) = attempt().await {
-            return answer;
+        if let Some(value) = attempt().await {
+            return value;
         }
         assert!(Instant::now() < deadline, "never: {what}");
         tokio::time::sleep(Duration::from_millis(30)).await;
     }
 }
 
-/// An applier without a source in this process: two embedded tablets in this folder, and the log in memory.
-pub async fn in_process(folder: &std::path::Path, host: Host, local: LocalSettings) -> (Applier, LocalTables) {
-    let (engines, workers) = embedded::open(folder, &["a", "b"], TabletOptions::default()).unwrap();
+/// Starts an applier without a source in this process, with two embedded tablets in `dir` and an in-memory transaction log.
+pub async fn in_process(dir: &std::path::Path, host: Host, local: LocalSettings) -> (Applier, LocalTables) {
+    let (engines, workers) = embedded::open(dir, &["a", "b"], TabletOptions::default()).unwrap();
     workers.into_iter().for_each(|worker| drop(std::thread::spawn(|| worker.run())));
     let tablets = ["a", "b"].into_iter().zip(engines).map(|(name, engine)| NamedTablet {
         name: name.into(),
@@ -86,7 +86,7 @@ pub async fn in_process(folder: &std::path::Path, host: Host, local: LocalSettin
     });
     let settings = Settings { is_without_source: true, local, ..Settings::default() };
     let components = Components {
-        leadership: Leadership::Here { log: Box::new(MemoryLog::default()), settings },
+        leadership: Leadership::Local { log: Box::new(MemoryLog::default()), settings },
         tablets: Tablets::new(tablets, true),
         sources: Vec::new(),
         pull: None,

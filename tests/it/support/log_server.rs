@@ -1,6 +1,6 @@
-//! The servers that keep a shared log. Kafka is librdkafka's mock cluster, unless `UNTORN_TEST_KAFKA` names a broker as `host:port`.
+//! The servers that store a shared transaction log. Kafka is librdkafka's mock cluster, unless `UNTORN_TEST_KAFKA` names a broker as `host:port`.
 
-use super::daemon::PATIENCE;
+use super::daemon::WAIT_TIMEOUT;
 use super::postgres::Postgres;
 use super::process::free_port;
 use std::io::{BufRead, BufReader, Write};
@@ -18,23 +18,23 @@ pub enum LogKind {
     Postgres,
     Etcd,
     S3,
-    Folder,
+    Directory,
     Kafka,
 }
 
 pub struct LogServer {
     pub kind: LogKind,
     pub address: String,
-    pub folder: TempDir,
+    pub dir: TempDir,
     pub postgres: Option<Postgres>,
     command: Option<Command>,
     process: Option<Child>,
 }
 
-/// The log that a section names.
+/// Parses a `[log]` section into its engine configuration.
 pub fn log_config(section: &str) -> EngineConfig {
     let config = Configuration::parse(&format!("data_dir = 'unused'\n{section}"), &Vars::new()).unwrap();
-    let LeaderConfig::Here { log, .. } = config.daemon().unwrap().leader else { unreachable!() };
+    let LeaderConfig::InProcess { log, .. } = config.daemon().unwrap().leader else { unreachable!() };
     log
 }
 
@@ -43,19 +43,19 @@ impl LogServer {
         Self::start_with(kind, &[]).await
     }
 
-    /// With more arguments for etcd.
+    /// Starts a server. `arguments` are additional arguments for etcd.
     pub async fn start_with(kind: LogKind, arguments: &[&str]) -> Self {
-        let (folder, address) = (tempfile::tempdir().unwrap(), format!("127.0.0.1:{}", free_port()));
-        std::fs::write(folder.path().join("password"), PASSWORD).unwrap();
-        let data = folder.path().join("data");
-        let mut server = Self { kind, address, folder, postgres: None, command: None, process: None };
+        let (dir, address) = (tempfile::tempdir().unwrap(), format!("127.0.0.1:{}", free_port()));
+        std::fs::write(dir.path().join("password"), PASSWORD).unwrap();
+        let data = dir.path().join("data");
+        let mut server = Self { kind, address, dir, postgres: None, command: None, process: None };
         match kind {
             LogKind::Postgres => {
                 server.address = format!("127.0.0.1:{}", server.postgres.insert(Postgres::start().await).port())
             }
             LogKind::Etcd => server.command = Some(etcd(&server.address, &data, arguments)),
             LogKind::S3 => server.command = Some(minio(&server.address, &data)),
-            LogKind::Folder => {}
+            LogKind::Directory => {}
             LogKind::Kafka => {
                 server.address = std::env::var("UNTORN_TEST_KAFKA").unwrap_or_else(|_| server.start_mock())
             }
@@ -69,10 +69,10 @@ impl LogServer {
         command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/kafka/mock_cluster.py"));
         self.process =
             Some(command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap());
-        self.mock_says()
+        self.read_mock_line()
     }
 
-    fn mock_says(&mut self) -> String {
+    fn read_mock_line(&mut self) -> String {
         let line = BufReader::new(self.process.as_mut().unwrap().stdout.as_mut().unwrap()).lines().next();
         line.expect("this test needs librdkafka: apt-get install librdkafka1").unwrap()
     }
@@ -85,14 +85,14 @@ impl LogServer {
         let Some(command) = &mut self.command else { return };
         let spawned = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn();
         self.process = Some(spawned.expect("this test needs etcd: apt-get install etcd-server"));
-        let begun = Instant::now();
+        let started_at = Instant::now();
         while let Err(error) = engine(log_config(&self.section("none"))).unwrap().inspect().await {
-            assert!(begun.elapsed() < PATIENCE, "{error}");
+            assert!(started_at.elapsed() < WAIT_TIMEOUT, "{error}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
-    /// `kill -9`, and a new start on the same data. A folder has no server, and the mock cluster no data.
+    /// Kills the server and restarts it on the same data. Does nothing for a directory, which has no server, or the mock cluster, which has no durable data.
     pub async fn restart(&mut self) {
         if let Some(postgres) = &mut self.postgres {
             postgres.kill();
@@ -110,20 +110,20 @@ impl LogServer {
     }
 
     pub fn section(&self, name: &str) -> String {
-        let (address, folder) = (&self.address, self.folder.path().display());
-        let place = match self.kind {
+        let (address, dir) = (&self.address, self.dir.path().display());
+        let location = match self.kind {
             LogKind::Postgres => format!("'postgres'\nurl = 'postgres://postgres@{address}/postgres?sslmode=disable'"),
             LogKind::Etcd => format!("'etcd'\nurl = 'http://{address}'"),
             LogKind::S3 => format!(
-                "'object-store'\nurl = 's3://logs'\nendpoint = 'http://{address}'\nuser = 'untorn'\npassword_file = '{folder}/password'"
+                "'object-store'\nurl = 's3://logs'\nendpoint = 'http://{address}'\nuser = 'untorn'\npassword_file = '{dir}/password'"
             ),
-            LogKind::Folder => format!("'object-store'\nurl = 'file://{folder}/data'"),
+            LogKind::Directory => format!("'object-store'\nurl = 'file://{dir}/data'"),
             LogKind::Kafka => format!("'kafka'\nurl = 'kafka://{address}'"),
         };
-        format!("[log]\nname = '{name}'\nkind = {place}\n")
+        format!("[log]\nname = '{name}'\nkind = {location}\n")
     }
 
-    /// The section of a place that is empty.
+    /// Returns the `[log]` section for a new, empty log.
     pub async fn fresh(&mut self) -> String {
         let name = format!("log{}", rand::random::<u32>());
         if self.kind == LogKind::Kafka {
@@ -136,7 +136,7 @@ impl LogServer {
     pub async fn create_topic(&mut self, name: &str, partitions: i32) {
         if let Some(mock) = &self.process {
             writeln!(mock.stdin.as_ref().unwrap(), "{name} {partitions}").unwrap();
-            return assert_eq!(self.mock_says(), "0");
+            return assert_eq!(self.read_mock_line(), "0");
         }
         let client = rskafka::client::ClientBuilder::new(vec![self.address.clone()]).build().await.unwrap();
         client.controller_client().unwrap().create_topic(name, partitions, 1, 10_000).await.unwrap();
@@ -171,18 +171,18 @@ fn minio(address: &str, data: &Path) -> Command {
     command
 }
 
-/// From conda-forge; installed once, kept under target/.
+/// Returns the path of MinIO, which is installed once from conda-forge into `target/`.
 fn installed_minio() -> PathBuf {
     static INSTALLING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
     let _one_at_a_time = INSTALLING.lock();
     let home = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/minio");
     if !home.join("bin/minio").exists() {
-        let made = Command::new("micromamba")
+        let output = Command::new("micromamba")
             .args(["create", "-y", "-q", "-c", "conda-forge", "minio-server", "-p"])
             .arg(&home)
             .output();
-        let made = made.expect("this test installs MinIO by micromamba: https://mamba.readthedocs.io, Installation");
-        assert!(made.status.success(), "micromamba: {}", String::from_utf8_lossy(&made.stderr));
+        let output = output.expect("this test installs MinIO by micromamba: https://mamba.readthedocs.io, Installation");
+        assert!(output.status.success(), "micromamba: {}", String::from_utf8_lossy(&output.stderr));
     }
     home.join("bin/minio")
 }

@@ -1,4 +1,4 @@
-//! What several modules of this test need.
+//! Helpers that the integration tests and the laboratory share.
 
 pub mod authority;
 pub mod compare;

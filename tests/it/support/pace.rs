@@ -1,18 +1,17 @@
-//! How fast those go who do the same again and again.
+//! Throttling for loops that poll or read repeatedly.
 
 use std::time::{Duration, Instant};
 
-/// The least that a reader waits between two reads.
-const BREATH: Duration = Duration::from_millis(20);
+/// The minimum pause between two reads.
+const MIN_PAUSE: Duration = Duration::from_millis(20);
 
-/// Waits for twice as long as what began then has taken: whoever reads all the time takes the processor from what he is to watch.
-pub async fn breathe(since: Instant) {
-    tokio::time::sleep((since.elapsed() * 2).max(BREATH)).await;
+/// Sleeps for twice the time elapsed since `since`. A reader that never pauses takes the CPU from the process that it observes.
+pub async fn throttle(since: Instant) {
+    tokio::time::sleep((since.elapsed() * 2).max(MIN_PAUSE)).await;
 }
 
-/// Waits before something is asked again that was first asked at `begun`: for as long as asking takes, and the longer it has not come
-/// about, the longer.
-pub async fn ask_later(begun: Instant, asked: Instant) {
-    let patience = (begun.elapsed() / 5).clamp(Duration::from_millis(50), Duration::from_secs(1));
-    tokio::time::sleep(asked.elapsed().max(patience)).await;
+/// Sleeps before the next poll: at least as long as the last poll took, and longer the more time has passed since `started_at`.
+pub async fn back_off(started_at: Instant, polled_at: Instant) {
+    let delay = (started_at.elapsed() / 5).clamp(Duration::from_millis(50), Duration::from_secs(1));
+    tokio::time::sleep(polled_at.elapsed().max(delay)).await;
 }

@@ -1,6 +1,6 @@
 //! A real Prometheus that scrapes processes of the binary.
 
-use super::daemon::{PATIENCE, free_port};
+use super::daemon::{WAIT_TIMEOUT, free_port};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -8,27 +8,25 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-/// One series of an answer, at its time.
+/// One series in the result of an instant query.
 #[derive(Debug)]
 pub struct Sample {
-    /// Its labels.
     pub labels: BTreeMap<String, String>,
-    /// Its value.
     pub value: f64,
 }
 
-/// A server with its own folder. Dropping it kills it.
+/// A Prometheus server with its own temporary directory. It is killed on drop.
 pub struct Prometheus {
     process: Child,
     port: u16,
-    _folder: TempDir,
+    _dir: TempDir,
 }
 
 impl Prometheus {
-    /// Starts one that scrapes these ports of 127.0.0.1 and evaluates these rules, once a second.
+    /// Starts a server that scrapes these ports on 127.0.0.1 and evaluates these rules, once a second.
     pub async fn start(targets: &[u16], rules: &str) -> Self {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let file = |name: &str| folder.path().join(name);
+        let dir = tempfile::tempdir().expect("a temporary folder");
+        let file = |name: &str| dir.path().join(name);
         std::fs::write(file("rules.yaml"), rules).expect("the rules can be written");
         let targets: Vec<_> = targets.iter().map(|port| format!("'127.0.0.1:{port}'")).collect();
         let config = format!(
@@ -47,32 +45,31 @@ impl Prometheus {
         command.arg(format!("--web.listen-address=127.0.0.1:{port}"));
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         let process = command.spawn().expect("this test needs Prometheus; run: apt-get install prometheus");
-        let server = Self { process, port, _folder: folder };
-        let deadline = Instant::now() + PATIENCE;
-        while !server.ask("up").status.success() {
+        let server = Self { process, port, _dir: dir };
+        let deadline = Instant::now() + WAIT_TIMEOUT;
+        while !server.run_query("up").status.success() {
             assert!(Instant::now() < deadline, "Prometheus does not start");
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
         server
     }
 
-    /// Where it is.
     pub fn url(&self) -> String {
         format!("http://127.0.0.1:{}", self.port)
     }
 
-    fn ask(&self, query: &str) -> Output {
+    fn run_query(&self, query: &str) -> Output {
         let mut command = promtool();
         command.args(["query", "instant", "--format", "json", &self.url(), query]);
         tokio::task::block_in_place(|| command.output().expect("promtool runs"))
     }
 
-    /// The answer to a query now; every query must be one that Prometheus understands.
+    /// Runs an instant query, and panics if Prometheus rejects it.
     pub fn query(&self, query: &str) -> Vec<Sample> {
-        let output = self.ask(query);
+        let output = self.run_query(query);
         assert!(output.status.success(), "{query}: {}", String::from_utf8_lossy(&output.stderr));
-        let answer: Value = serde_json::from_slice(&output.stdout).expect("promtool prints JSON");
-        let series = answer.as_array().expect("a vector of series");
+        let result: Value = serde_json::from_slice(&output.stdout).expect("promtool prints JSON");
+        let series = result.as_array().expect("a vector of series");
         let sample = |series: &Value| Sample {
             labels: serde_json::from_value(series["metric"].clone()).expect("labels"),
             value: series["value"][1].as_str().and_then(|value| value.parse().ok()).expect("a value"),
@@ -88,7 +85,7 @@ impl Prometheus {
 
     /// Waits until an alert fires.
     pub async fn until_fires(&self, alert: &str) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while !self.firing().contains(alert) {
             assert!(Instant::now() < deadline, "{alert} never fires: {:?}", self.query("ALERTS"));
             tokio::time::sleep(Duration::from_millis(200)).await;

@@ -1,74 +1,73 @@
-//! Does what a trouble of `untorn status` tells an operator to do, exactly as it is printed.
+//! Applies the remedy of a problem in `untorn status`, exactly as it is printed.
 
-use super::daemon::{Daemon, built};
+use super::daemon::{Daemon, binary_path};
 use super::postgres::{self, Postgres};
 use serde_json::Value;
 use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-/// Bounds a statement or a command that hangs, as `timeout` takes it.
+/// The time limit for a statement or command, in the format of `timeout`.
 const TIMEOUT: &str = "120s";
 
-/// Whether the trouble has SQL or commands. The others pass by themselves, or need their cause undone.
-pub fn is_actionable(trouble: &Value) -> bool {
-    trouble["sql"].is_string() || commands(trouble).next().is_some()
+/// Whether the problem has SQL or commands to run. Other problems are transient, or need their cause undone.
+pub fn is_actionable(problem: &Value) -> bool {
+    problem["sql"].is_string() || commands(problem).next().is_some()
 }
 
-/// Follows one element of `replication.troubles`. `servers` are the sources and the replica's servers, by their configured
-/// names; SQL runs in their database `postgres`. The daemon must be running, and is running again afterwards.
+/// Applies the remedy of one element of `replication.troubles`. `servers` are the source and replica servers by their configured names; SQL runs in their database `postgres`. The daemon must be running, and is running again afterwards.
 ///
 /// # Errors
 /// The statement or command that failed, and what it printed.
-pub async fn follow(daemon: &mut Daemon, servers: &[(&str, &Postgres)], trouble: &Value) -> Result<(), String> {
-    follow_with(&built(), daemon, servers, trouble).await
+pub async fn follow(daemon: &mut Daemon, servers: &[(&str, &Postgres)], problem: &Value) -> Result<(), String> {
+    follow_with(&binary_path(), daemon, servers, problem).await
 }
 
-/// As [`follow`], with another build of the program.
+/// Like [`follow`], with another build of the program.
 pub async fn follow_with(
     program: &Path,
     daemon: &mut Daemon,
     servers: &[(&str, &Postgres)],
-    trouble: &Value,
+    problem: &Value,
 ) -> Result<(), String> {
-    let offline = trouble["offline"] == true;
+    let offline = problem["offline"] == true;
     tokio::task::block_in_place(|| {
         if offline {
             daemon.terminate();
         }
-        let outcome = run_sql(servers, trouble)
-            .and_then(|()| commands(trouble).try_for_each(|line| run_command(program, daemon, line)));
+        let outcome = run_sql(servers, problem)
+            .and_then(|()| commands(problem).try_for_each(|line| run_command(program, daemon, line)));
         if offline {
             start(program, daemon);
         } else {
-            // Only saves the wait for the next attempt, so a refusal is no failure.
+            // This only avoids waiting for the next attempt, so an error is ignored.
             let _ = run_command(program, daemon, "untorn retry");
         }
         outcome
     })
 }
 
-/// Starts the daemon as this build of the program.
+/// Starts the daemon with this build of the program.
 pub fn start(program: &Path, daemon: &mut Daemon) {
     // The wrapper's first argument is the built binary, which `shift` discards.
     let wrapper = ["sh", "-c", "shift; exec \"$0\" \"$@\"", &program.to_string_lossy()];
     daemon.start_under(&wrapper.map(str::to_owned));
 }
 
-fn commands(trouble: &Value) -> impl Iterator<Item = &str> {
-    trouble["commands"].as_array().into_iter().flatten().filter_map(Value::as_str)
+fn commands(problem: &Value) -> impl Iterator<Item = &str> {
+    problem["commands"].as_array().into_iter().flatten().filter_map(Value::as_str)
 }
 
-fn run_sql(servers: &[(&str, &Postgres)], trouble: &Value) -> Result<(), String> {
-    let Some(sql) = trouble["sql"].as_str() else { return Ok(()) };
-    let Some((name, server)) = servers.iter().find(|(name, _)| trouble["sql_server"] == *name) else {
-        return Err(format!("`{sql}` is to run on {}, which is no configured server", trouble["sql_server"]));
+fn run_sql(servers: &[(&str, &Postgres)], problem: &Value) -> Result<(), String> {
+    let Some(sql) = problem["sql"].as_str() else { return Ok(()) };
+    let Some((name, server)) = servers.iter().find(|(name, _)| problem["sql_server"] == *name) else {
+        return Err(format!("`{sql}` is to run on {}, which is no configured server", problem["sql_server"]));
     };
     // From standard input each statement is its own transaction, as when an operator pastes them.
-    let mut psql = limited();
+    let mut psql = timeout_command();
     psql.arg(postgres::program("psql")).args(["-X", "-q", "-v", "ON_ERROR_STOP=1"]).arg(server.url("postgres"));
     let mut psql = psql.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("psql runs");
-    // If psql has ended already, its exit status says why.
+    // If psql has already exited, its exit status reports why.
     let _ = psql.stdin.take().expect("a pipe").write_all(sql.as_bytes());
     succeeded(&format!("`{sql}` on {name}"), &psql.wait_with_output().expect("psql ends"))
 }
@@ -80,13 +79,13 @@ fn run_command(program: &Path, daemon: &Daemon, line: &str) -> Result<(), String
     std::os::unix::fs::symlink(program, directory.path().join("untorn")).expect("a link can be made");
     let path = format!("{}:{}", directory.path().display(), std::env::var("PATH").unwrap_or_default());
 
-    let mut shell = limited();
+    let mut shell = timeout_command();
     shell.args(["sh", "-c", line]).env("PATH", path).env("UNTORN_ADMIN", daemon.admin_url());
     succeeded(&format!("`{line}`"), &shell.stdin(Stdio::null()).output().expect("sh runs"))
 }
 
-/// `timeout`, without the settings in the environment of whoever runs the tests.
-fn limited() -> Command {
+/// Returns a `timeout` command, without the developer's `UNTORN*` and `PG*` environment variables.
+fn timeout_command() -> Command {
     let mut command = Command::new("timeout");
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("UNTORN") || name.starts_with("PG")) {
         command.env_remove(name);

@@ -1,27 +1,26 @@
-//! A reader of one stream that checks the contract of positions, tells records as text, and keeps the rows that they
-//! make: what a replica of this one stream would show.
+//! A reader of one stream that checks the contract on positions, renders records as text, and applies them to in-memory rows, as a replica of this one stream would.
 
 use async_trait::async_trait;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use untorn::coordinator::Spoken;
+use untorn::coordinator::RelationInfo;
 use untorn::record::{
     Cell, Column, DroppedChunks, Involved, Key, OpId, Record, SourceBatch, SourceTabletId, SourceTransactionId,
     StagedChunk, TableId, TableSchema, Write, WriteOp,
 };
 use untorn::source::{Catalog, NewSlot, OpenBranch, Resume, Source, SourceError, Stream, StreamEvent};
 
-/// How long a test waits for a stream to say what it expects; only a broken one takes as long.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// How long a test waits for an expected event. Only a broken stream takes this long.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A log's catalog, in memory.
+/// An in-memory substitute for the transaction log's catalog.
 #[derive(Default)]
 pub struct MemoryCatalog(Mutex<Vec<TableSchema>>);
 
 #[async_trait]
 impl Catalog for MemoryCatalog {
-    async fn table(&self, name: &str, columns: Vec<Column>, _: Option<Spoken>) -> Result<TableSchema, SourceError> {
+    async fn table(&self, name: &str, columns: Vec<Column>, _: Option<RelationInfo>) -> Result<TableSchema, SourceError> {
         let mut known = self.0.lock().unwrap();
         if let Some(schema) = known.iter().find(|schema| schema.name == name && schema.columns == columns) {
             return Ok(schema.clone());
@@ -37,29 +36,29 @@ impl Catalog for MemoryCatalog {
 }
 
 impl MemoryCatalog {
-    /// The name of a table, and the newest columns.
+    /// Returns the newest schema of a table.
     pub fn newest(&self, table: TableId) -> TableSchema {
         let known = self.0.lock().unwrap();
         known.iter().filter(|schema| schema.table == table).max_by_key(|schema| schema.version).unwrap().clone()
     }
 }
 
-/// A stream, and what it has said.
+/// A stream, and what has been received from it.
 pub struct Replay {
     pub catalog: Arc<MemoryCatalog>,
-    /// Where to go on, kept as a log would.
+    /// The resume point, maintained as the transaction log would.
     pub resume: Resume,
-    /// The records, as text without positions; `NAME:#` for ordinary transactions.
-    pub told: Vec<String>,
+    /// The records as text, without positions. Ordinary transactions appear as `NAME:#`.
+    pub transcript: Vec<String>,
     /// The positions of the records, in the same order.
     pub positions: Vec<OpId>,
     /// The rows of all tables by name and key.
     pub rows: BTreeMap<(String, Key), Vec<Cell>>,
-    /// The largest number of bytes that one event held.
+    /// The size of the largest event, in bytes.
     pub largest: usize,
-    /// How many chunks came.
+    /// The number of chunks received.
     pub chunks: usize,
-    /// The highest head.
+    /// The highest head position received.
     pub head: OpId,
     stream: Option<Box<dyn Stream>>,
     pending: HashMap<SourceTransactionId, Vec<Write>>,
@@ -71,7 +70,7 @@ impl Replay {
         Self {
             catalog: Arc::default(),
             resume: Resume { stream: SourceTabletId(7), ..Resume::default() },
-            told: Vec::new(),
+            transcript: Vec::new(),
             positions: Vec::new(),
             rows: BTreeMap::new(),
             largest: 0,
@@ -83,10 +82,10 @@ impl Replay {
         }
     }
 
-    /// Creates the slot and reads its copy, and opens the stream behind it.
+    /// Creates the slot, reads its copy, and opens the stream at the slot's start.
     pub async fn begin(&mut self, source: &dyn Source) {
-        // The session of an attempt before may not have ended at the server.
-        let deadline = std::time::Instant::now() + PATIENCE;
+        // The session of a previous attempt may still exist on the server.
+        let deadline = std::time::Instant::now() + TIMEOUT;
         let slot = loop {
             match source.create_slot().await {
                 Err(SourceError::Retry(_)) if std::time::Instant::now() < deadline => {
@@ -117,16 +116,16 @@ impl Replay {
         }
     }
 
-    /// Opens the stream where it was left.
+    /// Opens the stream at the resume point.
     pub async fn open(&mut self, source: &dyn Source) -> Result<(), SourceError> {
-        let (stream, keeper) = source.open(self.resume.clone(), self.catalog.clone()).await?;
-        tokio::spawn(keeper);
+        let (stream, connection) = source.open(self.resume.clone(), self.catalog.clone()).await?;
+        tokio::spawn(connection);
         self.staged.clear();
         self.stream = Some(stream);
         Ok(())
     }
 
-    /// Opens the stream where it was left, as often as the source asks to try again.
+    /// Opens the stream at the resume point, retrying as long as the source returns a retryable error.
     pub async fn reopen(&mut self, source: &dyn Source) {
         let again = async {
             while let Err(error) = self.open(source).await {
@@ -134,15 +133,15 @@ impl Replay {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, again).await.expect("the stream opens again");
+        tokio::time::timeout(TIMEOUT, again).await.expect("the stream opens again");
     }
 
-    /// Drops the connection and forgets what came after an earlier place.
-    pub fn go_back(&mut self, resume: Resume) {
+    /// Drops the connection and rewinds to an earlier resume point, discarding the records received so far.
+    pub fn rewind(&mut self, resume: Resume) {
         self.close();
         self.pending.retain(|transaction, _| resume.open_branches.iter().any(|open| open.transaction == *transaction));
         self.resume = resume;
-        self.take_told();
+        self.take_transcript();
     }
 
     /// Drops the connection.
@@ -156,12 +155,12 @@ impl Replay {
         self.stream.as_deref_mut().unwrap()
     }
 
-    /// Takes one event.
+    /// Receives and processes one event.
     pub async fn step(&mut self) -> Result<(), SourceError> {
-        let event = tokio::time::timeout(PATIENCE, self.stream().next()).await;
-        match event.unwrap_or_else(|_| panic!("nothing came; so far:\n{}", self.told.join("\n")))? {
+        let event = tokio::time::timeout(TIMEOUT, self.stream().next()).await;
+        match event.unwrap_or_else(|_| panic!("nothing came; so far:\n{}", self.transcript.join("\n")))? {
             StreamEvent::Notice(notice) => panic!("a PostgreSQL server gives no notice: {notice:?}"),
-            StreamEvent::Batch(batch) => self.take(batch),
+            StreamEvent::Batch(batch) => self.process_batch(batch),
             StreamEvent::Chunk(chunk) => {
                 self.largest = self.largest.max(chunk.bytes);
                 self.chunks += 1;
@@ -175,36 +174,36 @@ impl Replay {
         Ok(())
     }
 
-    /// Takes events until a record tells this.
+    /// Processes events until a new record's text contains `text`.
     pub async fn until(&mut self, text: &str) {
-        let from = self.told.len();
-        while !self.told[from..].iter().any(|told| told.contains(text)) {
+        let from = self.transcript.len();
+        while !self.transcript[from..].iter().any(|line| line.contains(text)) {
             self.step().await.unwrap();
         }
     }
 
-    /// Takes events until the stream is known to have come this far.
+    /// Processes events until the stream is known to have reached this position.
     pub async fn until_head(&mut self, position: OpId) {
         while self.head.max(self.resume.after) < position {
             self.step().await.unwrap();
         }
     }
 
-    /// Takes events until the stream has come as far as the server is now.
+    /// Processes events until the stream has reached the server's current position.
     pub async fn catch_up(&mut self, source: &dyn Source) {
-        // An emptied message moves the flush position to the end of a record.
+        // An empty message moves the flush position to the end of a record.
         source.nudge().await.unwrap();
         let position = source.flushed().await.unwrap().unwrap();
         self.until_head(position).await;
     }
 
-    /// What was told since the last call.
-    pub fn take_told(&mut self) -> Vec<String> {
+    /// Returns the transcript since the last call, and clears it.
+    pub fn take_transcript(&mut self) -> Vec<String> {
         self.positions.clear();
-        std::mem::take(&mut self.told)
+        std::mem::take(&mut self.transcript)
     }
 
-    /// A table's rows in key order, columns joined by `|`.
+    /// Returns a table's rows, sorted as text, with columns joined by `|`.
     pub fn table(&self, name: &str) -> Vec<String> {
         let rows = self.rows.iter().filter(|((table, _), _)| table == name);
         let mut rows: Vec<String> = rows.map(|(_, cells)| text(cells)).collect();
@@ -212,13 +211,13 @@ impl Replay {
         rows
     }
 
-    fn take(&mut self, batch: SourceBatch) {
+    fn process_batch(&mut self, batch: SourceBatch) {
         assert!(batch.head == OpId::ZERO || batch.head >= batch.upto, "head {} below {}", batch.head, batch.upto);
         assert!(batch.upto >= self.resume.after, "the batch goes back");
         let mut last = self.resume.after;
         for (at, record) in &batch.records {
-            let shape = matches!(record, Record::Schema(_));
-            assert!(*at > last || shape && *at == last, "{at} follows {last}");
+            let is_schema = matches!(record, Record::Schema(_));
+            assert!(*at > last || is_schema && *at == last, "{at} follows {last}");
             last = *at;
         }
         assert!(batch.upto >= last);
@@ -234,8 +233,8 @@ impl Replay {
             self.pending.entry(adopted.transaction).or_default().extend(writes);
         }
         for (at, record) in batch.records.into_iter().filter(|(_, record)| !matches!(record, Record::Schema(_))) {
-            let told = self.record(at, record);
-            self.told.push(told);
+            let line = self.record(at, record);
+            self.transcript.push(line);
             self.positions.push(at);
         }
         self.resume.after = batch.upto;
@@ -257,20 +256,20 @@ impl Replay {
                     WriteOp::Truncate => format!("truncate {name}"),
                     WriteOp::Remove(row) => format!("remove {name}{:?} {}", write.key, text(&row.cells)),
                 };
-                let told = format!("{} {what}", named(&transaction));
+                let line = format!("{} {what}", stable_name(&transaction));
                 self.pending.entry(transaction).or_default().push(write);
-                told
+                line
             }
             Record::Applying { transaction, records, prepared_at, label } => {
-                let taken = self.pending.get(&transaction).map_or(0, Vec::len) as u64;
-                assert_eq!(records, Some(taken), "the count of {transaction}");
-                let told = format!("{} applying {taken}", named(&transaction));
+                let received = self.pending.get(&transaction).map_or(0, Vec::len) as u64;
+                assert_eq!(records, Some(received), "the count of {transaction}");
+                let line = format!("{} applying {received}", stable_name(&transaction));
                 if prepared_at.is_some() {
                     let opened = OpId::new(at.term, 1);
-                    let branch = OpenBranch { transaction, label, opened, records: taken, applying: true };
+                    let branch = OpenBranch { transaction, label, opened, records: received, applying: true };
                     self.resume.open_branches.push(branch);
                 }
-                told
+                line
             }
             Record::Commit { transaction, branch, time, involved } => {
                 assert!(time.micros() > 1_600_000_000_000_000, "a commit time of {time}");
@@ -282,12 +281,12 @@ impl Replay {
                 for write in self.pending.remove(&transaction).unwrap_or_default() {
                     self.apply(write);
                 }
-                format!("{} commit {involved:?}", named(&transaction))
+                format!("{} commit {involved:?}", stable_name(&transaction))
             }
             Record::Aborted { transaction, branch } => {
                 self.close_branch(branch.unwrap().opened);
                 self.pending.remove(&transaction);
-                format!("{} aborted", named(&transaction))
+                format!("{} aborted", stable_name(&transaction))
             }
             other => panic!("no PostgreSQL stream sends {other:?}"),
         }
@@ -320,8 +319,8 @@ impl Replay {
     }
 }
 
-/// Ordinary transactions are named by numbers that differ from run to run.
-fn named(transaction: &SourceTransactionId) -> String {
+/// Returns a transaction's name, with `#` in place of an ordinary transaction's number, which differs between runs.
+fn stable_name(transaction: &SourceTransactionId) -> String {
     let name = transaction.to_string();
     match name.split_once(':') {
         Some((stream, number)) if number.chars().all(|c| c.is_ascii_digit()) => format!("{stream}:#"),

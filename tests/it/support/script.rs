@@ -1,39 +1,39 @@
-//! What runs at both ends of a replication, and how people run it with psql.
+//! Scripts that run on both ends of a replication, and their rendering for psql.
 
 use std::fmt::{Display, Formatter};
 
-/// One line of a script.
+/// One step of a script.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Act {
+pub enum Action {
     /// A statement at the source.
     Source(String),
     /// A statement at a PostgreSQL replica.
     Replica(String),
-    /// A statement at both; at the replica only if the source took it.
+    /// A statement for both. It runs on the replica only if the source accepted it.
     Both(String),
-    /// A statement at a PostgreSQL replica, if the source took the statement or transaction before it.
+    /// A statement that runs on a PostgreSQL replica if the source accepted the previous statement or transaction.
     Follow(String),
-    /// From here on the source is replicated.
+    /// Starts replication.
     Start,
-    /// Waits until the replicas have what is committed.
+    /// Waits until the replicas have everything that is committed.
     Settle,
-    /// The daemons are killed and started again.
+    /// Kills and restarts the daemons.
     Restart,
 }
 
-/// What runs, in databases of its own.
+/// A script, which runs in its own databases.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Script {
-    /// What CREATE DATABASE says at the source, after the name.
+    /// The options of CREATE DATABASE on the source.
     pub source: String,
-    /// The same at the replica.
+    /// The options of CREATE DATABASE on the replica.
     pub replica: String,
-    pub acts: Vec<Act>,
-    /// Relations, as SQL names them, that are compared on their own, and not with the others.
+    pub acts: Vec<Action>,
+    /// The SQL names of the relations that are compared separately from the others.
     pub apart: Vec<String>,
 }
 
-/// As psql runs it, with the URLs of the two databases in `:source` and `:replica`.
+/// Formats the script for psql, with the URLs of the two databases in `:source` and `:replica`.
 impl Display for Script {
     fn fmt(&self, to: &mut Formatter<'_>) -> std::fmt::Result {
         for (end, options) in [("source", &self.source), ("replica", &self.replica)] {
@@ -50,22 +50,22 @@ impl Display for Script {
             Ok(())
         };
         let mut rest = self.acts.as_slice();
-        while let [act, after @ ..] = rest {
+        while let [action, after @ ..] = rest {
             rest = after;
-            match act {
-                Act::Source(sql) => {
+            match action {
+                Action::Source(sql) => {
                     at(to, "source")?;
                     writeln!(to, "{sql};")?;
                 }
-                Act::Replica(sql) | Act::Follow(sql) => {
+                Action::Replica(sql) | Action::Follow(sql) => {
                     at(to, "replica")?;
                     writeln!(to, "{sql};")?;
                 }
-                Act::Both(_) => {
-                    // What follows each other is written once for each end.
-                    let both: Vec<&String> = std::iter::once(act)
+                Action::Both(_) => {
+                    // Consecutive statements are written as one group for each end.
+                    let both: Vec<&String> = std::iter::once(action)
                         .chain(after)
-                        .map_while(|act| if let Act::Both(sql) = act { Some(sql) } else { None })
+                        .map_while(|action| if let Action::Both(sql) = action { Some(sql) } else { None })
                         .collect();
                     rest = &after[both.len() - 1..];
                     for end in ["replica", "source"] {
@@ -73,9 +73,9 @@ impl Display for Script {
                         both.iter().try_for_each(|sql| writeln!(to, "{sql};"))?;
                     }
                 }
-                Act::Start => writeln!(to, "\\prompt 'start untorn and wait until it is ready: ' go")?,
-                Act::Settle => writeln!(to, "\\prompt 'wait until the replica is as far: ' go")?,
-                Act::Restart => writeln!(to, "\\prompt 'kill untorn and start it again: ' go")?,
+                Action::Start => writeln!(to, "\\prompt 'start untorn and wait until it is ready: ' go")?,
+                Action::Settle => writeln!(to, "\\prompt 'wait until the replica is as far: ' go")?,
+                Action::Restart => writeln!(to, "\\prompt 'kill untorn and start it again: ' go")?,
             }
         }
         Ok(())

@@ -3,27 +3,26 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-/// A file system in memory, unmounted when it goes.
+/// A tmpfs that is unmounted on drop.
 pub struct SmallDisk {
-    /// Where it is.
+    /// The mount point.
     pub mounted: PathBuf,
 }
 
 impl SmallDisk {
-    /// Mounts one at a folder, which is made.
+    /// Creates the directory `at` and mounts a tmpfs on it.
     pub fn mount(at: PathBuf, size: &str) -> Self {
         std::fs::create_dir_all(&at).unwrap();
         mount(&["-t", "tmpfs", "-o", &format!("size={size}"), "tmpfs"], &at);
         Self { mounted: at }
     }
 
-    /// Gives it another size.
     pub fn resize(&self, size: &str) {
         mount(&["-o", &format!("remount,size={size}")], &self.mounted);
     }
 
-    /// Makes it a user's.
-    pub fn give_to(&self, user: &str) {
+    /// Makes `user` the owner of the mount point.
+    pub fn chown(&self, user: &str) {
         let done = Command::new("chown").arg(user).arg(&self.mounted).status().expect("chown runs");
         assert!(done.success());
     }

@@ -1,5 +1,4 @@
-//! A source universe for `untorn tablet` processes: a little leader that decides transactions of its own and carries
-//! them to four tablets over `TabletService`, as an applier's executors do. Their WALs are then what is replicated.
+//! A source made of `untorn tablet` processes: a minimal leader commits its own transactions and sends them to four tablets over `TabletService`, as an applier's executors do. The tablets' WALs are what the tests replicate.
 
 use rand::Rng;
 use rand::seq::index;
@@ -25,15 +24,15 @@ pub const TABLETS: usize = 4;
 const OPENING_BALANCE: i64 = 1_000;
 /// The sum of all balances, at every point of the history.
 pub const TOTAL: i64 = ACCOUNTS as i64 * OPENING_BALANCE;
-/// The one stream by which the leader writes to its tablets, and its epochs.
+/// The single stream through which the leader writes to its tablets, and the epoch that it uses.
 const STREAM: SourceTabletId = SourceTabletId(0);
 const EPOCH: Epoch = Epoch(1);
-/// Positions that a transaction may use.
+/// The number of stream positions reserved for each transaction.
 const POSITIONS: u64 = 1_000;
-/// Transactions in one batch.
+/// The maximum number of transactions in a batch.
 const BATCH: usize = 32;
 
-/// Which tablet holds an account.
+/// Returns the tablet that stores an account.
 pub fn home(account: usize) -> usize {
     account % TABLETS
 }
@@ -61,8 +60,8 @@ impl Transaction {
     fn writes_to(&self, tablet: usize) -> Vec<Write> {
         let here = self.writes.iter().filter(|(account, _)| home(**account) == tablet);
         let text = |value: i64| Cell::Text(value.to_string().into());
-        let write = |(place, (account, balance)): (u64, (&usize, &i64))| Write {
-            at: OpId::new(1, self.number * POSITIONS + place),
+        let write = |(offset, (account, balance)): (u64, (&usize, &i64))| Write {
+            at: OpId::new(1, self.number * POSITIONS + offset),
             table: TableId(1),
             key: key(*account),
             op: WriteOp::Put {
@@ -101,7 +100,7 @@ impl History {
         self.committed.lock().unwrap().clone()
     }
 
-    /// When the newest was committed.
+    /// Returns the time of the newest commit.
     pub fn end(&self) -> HybridTime {
         self.committed.lock().unwrap().last().map_or(HybridTime::MIN, |last| last.time)
     }
@@ -114,11 +113,11 @@ impl History {
         balances
     }
 
-    /// The accounts that the transaction of this time wrote.
+    /// Returns the accounts written by the transaction that committed at `time`.
     pub fn written_at(&self, time: HybridTime) -> Option<Vec<usize>> {
         let committed = self.committed.lock().unwrap();
-        let place = committed.binary_search_by_key(&time, |one| one.time).ok()?;
-        Some(committed[place].writes.keys().copied().collect())
+        let index = committed.binary_search_by_key(&time, |one| one.time).ok()?;
+        Some(committed[index].writes.keys().copied().collect())
     }
 
     /// Every version of every account.
@@ -147,7 +146,7 @@ impl History {
     }
 }
 
-/// The running source universe.
+/// The running source: its workload, and the tasks that feed its tablets.
 pub struct Upstream {
     pub history: Arc<History>,
     paused: Arc<Mutex<bool>>,
@@ -156,32 +155,32 @@ pub struct Upstream {
 }
 
 impl Upstream {
-    /// Starts to commit, and to carry what is committed to the tablets, the one called `tablet-N` to address N.
+    /// Starts committing transactions and sending them to the tablets. `tablet-N` is at address N.
     pub fn start(addresses: Vec<Address>) -> Self {
         let history = Arc::new(History { committed: Mutex::default(), grown: watch::Sender::new(0) });
         history.commit((0..ACCOUNTS).map(|account| (account, OPENING_BALANCE)).collect());
         let paused = Arc::new(Mutex::new(false));
         let mut tasks = JoinSet::new();
-        tasks.spawn(work(Arc::clone(&history), Arc::clone(&paused)));
+        tasks.spawn(run_workload(Arc::clone(&history), Arc::clone(&paused)));
         for (tablet, address) in addresses.iter().enumerate() {
-            tasks.spawn(carry(Arc::clone(&history), tablet, address.clone()));
+            tasks.spawn(feed_tablet(Arc::clone(&history), tablet, address.clone()));
         }
         Self { history, paused, addresses, _tasks: tasks }
     }
 
-    /// Commits nothing more from here on until it is called with `false`.
+    /// Pauses or resumes the workload. Nothing commits while it is paused.
     pub fn pause(&self, paused: bool) {
         *self.paused.lock().unwrap() = paused;
     }
 
-    /// Every version that the source's tablets hold, once they have heard everything that was committed.
+    /// Returns every row version that the source tablets store, once they have received all commits.
     pub async fn stored(&self) -> BTreeMap<(usize, HybridTime), i64> {
         let mut versions = BTreeMap::new();
         let end = LogPosition(self.history.committed().len() as u64);
         for (tablet, address) in self.addresses.iter().enumerate() {
-            let reached = GrpcTablet::new(address.clone(), &name(tablet)).unwrap();
+            let client = GrpcTablet::new(address.clone(), &name(tablet)).unwrap();
             let at = ReadPoint { position: end, time: HybridTime::MAX };
-            for (account, time, balance) in history_of(&reached, TableId(1), at).await {
+            for (account, time, balance) in history_of(&client, TableId(1), at).await {
                 assert_eq!(versions.insert((account, time), balance), None, "a version is there twice");
             }
         }
@@ -216,13 +215,13 @@ pub async fn history_of(tablet: &GrpcTablet, table: TableId, at: ReadPoint) -> V
     }
 }
 
-/// Moves money between two to four accounts, which live on one to four tablets, again and again.
-async fn work(history: Arc<History>, paused: Arc<Mutex<bool>>) {
+/// Repeatedly transfers money between two to four accounts, which are on one to four tablets.
+async fn run_workload(history: Arc<History>, paused: Arc<Mutex<bool>>) {
     let mut balances = history.at(HybridTime::MAX);
     loop {
-        let rest = {
+        let delay = {
             let mut rng = rand::rng();
-            // Held while it commits: nothing is committed once `pause` has returned.
+            // The lock is held during the commit, so that nothing commits after `pause` has returned.
             let paused = paused.lock().unwrap();
             if !*paused {
                 let count = rng.random_range(2..=4);
@@ -240,12 +239,12 @@ async fn work(history: Arc<History>, paused: Arc<Mutex<bool>>) {
             }
             Duration::from_millis(rng.random_range(4..16))
         };
-        sleep(rest).await;
+        sleep(delay).await;
     }
 }
 
-/// Carries everything to one tablet, whatever happens to it.
-async fn carry(history: Arc<History>, tablet: usize, address: Address) {
+/// Sends all transactions to one tablet, and retries whenever an outcome is unknown.
+async fn feed_tablet(history: Arc<History>, tablet: usize, address: Address) {
     let leader = GrpcTablet::new(address, &name(tablet)).unwrap();
     loop {
         match session(&history, tablet, &leader).await {
@@ -257,27 +256,27 @@ async fn carry(history: Arc<History>, tablet: usize, address: Address) {
 }
 
 async fn session(history: &History, tablet: usize, leader: &GrpcTablet) -> Result<(), TabletError> {
-    let mut heard = leader.announce("upstream", ReplicaTabletId(tablet as u32), EPOCH).await?.heard;
-    let mut mark = leader.announce_puller(STREAM, EPOCH, EPOCH).await?.stored;
+    let mut received = leader.announce("upstream", ReplicaTabletId(tablet as u32), EPOCH).await?.received;
+    let mut watermark = leader.announce_puller(STREAM, EPOCH, EPOCH).await?.stored;
     let mut grown = history.grown.subscribe();
     loop {
-        let run = history.after(heard);
+        let run = history.after(received);
         let Some(last) = run.last() else {
             let _ = grown.changed().await;
             continue;
         };
         let upto = OpId::new(1, last.number * POSITIONS + POSITIONS - 1);
         let here: Vec<_> = run.iter().filter(|one| !one.writes_to(tablet).is_empty()).collect();
-        let branches = here.iter().filter(|one| one.branch().opened > mark);
+        let branches = here.iter().filter(|one| one.branch().opened > watermark);
         let branches: Vec<_> = branches
-            .map(|one| BranchWrites { branch: one.branch(), number: 0, writes: one.writes_to(tablet), adopt: None })
+            .map(|one| BranchWrites { branch: one.branch(), xid: 0, writes: one.writes_to(tablet), adopt: None })
             .collect();
-        if upto > mark {
+        if upto > watermark {
             let batch = ProvisionalBatch {
                 stream: STREAM,
                 owner: EPOCH,
                 puller: EPOCH,
-                follows: mark,
+                follows: watermark,
                 upto,
                 schemas: vec![schema()],
                 branches,
@@ -285,9 +284,9 @@ async fn session(history: &History, tablet: usize, leader: &GrpcTablet) -> Resul
                 report_conflicts: false,
             };
             match leader.write_provisional(batch).await {
-                Ok(stored) => mark = stored.mark,
-                Err(TabletError::OutOfOrder { held, .. }) => {
-                    mark = held;
+                Ok(stored) => watermark = stored.watermark,
+                Err(TabletError::OutOfOrder { stored: held, .. }) => {
+                    watermark = held;
                     continue;
                 }
                 Err(error) => return Err(error),
@@ -304,7 +303,7 @@ async fn session(history: &History, tablet: usize, leader: &GrpcTablet) -> Resul
         });
         let batch = ApplyBatch {
             owner: EPOCH,
-            follows: heard,
+            follows: received,
             through: LogPosition(last.number),
             safe: Some(ReadPoint { position: LogPosition(last.number), time: last.time }),
             one_writer: false,
@@ -312,8 +311,8 @@ async fn session(history: &History, tablet: usize, leader: &GrpcTablet) -> Resul
             work: work.collect(),
         };
         match leader.apply(batch).await {
-            Ok(applied) => heard = applied.heard,
-            Err(TabletError::HeardOther { heard: held, .. }) => heard = held,
+            Ok(applied) => received = applied.received,
+            Err(TabletError::ApplyOutOfOrder { received: held, .. }) => received = held,
             Err(error) => return Err(error),
         }
     }

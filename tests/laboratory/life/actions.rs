@@ -1,4 +1,4 @@
-//! Carries out a single action, and writes it into the script.
+//! Executes a single action and records it in the script.
 
 use super::super::support::postgres::execute;
 use super::failure::{Failure, Kind};
@@ -9,7 +9,7 @@ use super::world::{REPLICA, World, sessions};
 use std::time::Duration;
 use tokio_postgres::error::SqlState;
 
-/// The most sources at a time.
+/// The maximum number of sources at a time.
 const MAX_SOURCES: usize = 3;
 
 impl World {
@@ -37,7 +37,7 @@ impl World {
             Action::LockReplica => {
                 self.note("replica: BEGIN; LOCK accounts");
                 let session = self.replica.as_ref().expect("a PostgreSQL replica").connect().await;
-                // Without the lock the life is only less eventful.
+                // If the lock fails, the scenario only tests less.
                 let locked = session.batch_execute("BEGIN; SET lock_timeout = '10s'; LOCK accounts").await;
                 self.lock = locked.is_ok().then_some(session);
             }
@@ -84,8 +84,7 @@ impl World {
         Ok(())
     }
 
-    /// Runs statements at a source, or else at the replica, and answers whether the server took them. It may refuse them
-    /// because of an earlier event.
+    /// Runs statements on a source, or on the replica if `source` is `None`. Returns whether they succeeded; an earlier event may make them fail.
     async fn run_sql(&mut self, source: Option<usize>, sql: &str) -> Result<bool, Failure> {
         for lock_timeout in ["2s", "60s"] {
             let (name, server) = match source {
@@ -101,7 +100,7 @@ impl World {
                 self.count("refused_by_a_server");
                 return Ok(false);
             }
-            // An untorn that is held up keeps its locks.
+            // A paused untorn keeps its locks, so resume it.
             if self.untorn.state() != State::Down {
                 self.resume().await;
             }
@@ -111,7 +110,7 @@ impl World {
 
     fn command(&mut self, line: &str) {
         if self.untorn.state() == State::Running {
-            let refusal = self.untorn.ask(line).err().map(|error| format!("  -- refused: {error}"));
+            let refusal = self.untorn.run(line).err().map(|error| format!("  -- refused: {error}"));
             self.note(format!("untorn {line}{}", refusal.unwrap_or_default()));
         }
     }
@@ -120,13 +119,13 @@ impl World {
         self.at_replica(&format!("DELETE FROM {table} WHERE id = (SELECT min(id) FROM {table})")).await?;
         let line = format!("recopy --table public.{table}");
         self.note(format!("untorn {line}"));
-        self.untorn.ask(&line).map(drop).map_err(|error| self.failure(Kind::RemedyFailed, error))
+        self.untorn.run(&line).map(drop).map_err(|error| self.failure(Kind::RemedyFailed, error))
     }
 
-    /// Does something that ends a source's sessions.
-    async fn restart(&mut self, source: usize, what: &str, change: impl AsyncFnOnce(&mut Source)) {
+    /// Applies a change that ends a source's sessions, and reconnects the load.
+    async fn restart(&mut self, source: usize, description: &str, change: impl AsyncFnOnce(&mut Source)) {
         let index = source % self.sources.len();
-        self.note(format!("{}: {what}", self.sources[index].name));
+        self.note(format!("{}: {description}", self.sources[index].name));
         let mut load = self.load.pause().await;
         change(&mut self.sources[index]).await;
         *load = sessions(&self.sources).await;
@@ -144,7 +143,7 @@ impl World {
         self.reconfigure().await;
     }
 
-    /// By the steps in docs/operations.md.
+    /// Removes a source, following the steps in docs/operations.md.
     async fn remove_server(&mut self, source: usize) {
         if self.sources.len() == 1 {
             return;
@@ -152,14 +151,14 @@ impl World {
         self.stop().await;
         let source = self.sources.remove(source % self.sources.len());
         let line = format!("source drop --config FILE --server {}", source.name);
-        let refusal = self.untorn.ask(&line).err().map(|error| format!("  -- refused: {error}"));
+        let refusal = self.untorn.run(&line).err().map(|error| format!("  -- refused: {error}"));
         self.note(format!("untorn {line}{}", refusal.unwrap_or_default()));
         self.note(format!("{}: is removed", source.name));
         self.removed.push(source.number);
         self.reconfigure().await;
     }
 
-    /// Tells the load and untorn of a change of the sources.
+    /// Updates the load and untorn after the set of sources has changed.
     async fn reconfigure(&mut self) {
         *self.load.pause().await = sessions(&self.sources).await;
         self.configure();

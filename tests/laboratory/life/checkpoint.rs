@@ -1,4 +1,4 @@
-//! The oracle: green means equal, and from anything else the printed remedies lead to green.
+//! The oracle: a green status means that both sides are equal, and from any other status the printed remedies lead to green.
 
 use super::super::support::remedy::is_actionable;
 use super::failure::{Failure, Kind};
@@ -9,30 +9,30 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// The most remedies of one checkpoint.
+/// The maximum number of distinct remedies at one checkpoint.
 const MAX_REMEDIES: usize = 40;
-/// How often the same remedy is followed at one checkpoint.
+/// How often the same remedy may be followed at one checkpoint.
 const MAX_REPEATS: u32 = 3;
-/// When an operator with nothing else to do tries `untorn retry`.
+/// How long an operator with no remedy to follow waits before trying `untorn retry`.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
-/// How long a trouble may outlive its cause: a few checks of the tables.
+/// How long a problem may be reported after its cause is gone: a few table checks.
 const STALE_FOR: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(300);
 
-/// Bounds on waiting. No property depends on them but that something happens at all.
+/// Limits on waiting. They test only that progress happens at all.
 #[derive(Clone, Copy)]
 pub struct Timeouts {
-    /// After this a difference under green counts as lasting. It fails the life either way.
+    /// After this time, a difference under a green status counts as permanent. The scenario fails either way.
     difference: Duration,
-    /// How long a trouble may stay in the status after its remedy.
+    /// How long a problem may stay in the status after its remedy was followed.
     remedy: Duration,
-    /// How long the status may be other than green with nothing to follow.
+    /// How long the status may be other than green without a remedy to follow.
     stuck: Duration,
 }
 
 impl Timeouts {
     pub const FULL: Self = Self::seconds(10, 20, 75);
-    /// For shrinking: the result is played again with the full ones.
+    /// For shrinking. The result is replayed with the full timeouts.
     pub const SHORT: Self = Self::seconds(5, 6, 15);
 
     const fn seconds(difference: u64, remedy: u64, stuck: u64) -> Self {
@@ -46,11 +46,11 @@ impl Timeouts {
 
 pub struct Checkpoints {
     timeouts: Timeouts,
-    /// The first difference under green that did not last. The life goes on, because something worse may follow.
+    /// The first transient difference under a green status. The scenario continues, because something worse may follow.
     pub green_too_early: Option<Failure>,
 }
 
-/// The remedies of one checkpoint: how often each was followed, and when last.
+/// The remedies of one checkpoint: how often each was followed, and when it was last followed.
 type Followed = BTreeMap<String, (u32, Instant)>;
 
 impl Checkpoints {
@@ -71,13 +71,13 @@ impl Checkpoints {
             let mut replication = world.untorn.replication();
             let mut is_green = false;
             if replication["state"] == "running" {
-                // Not earlier, so that recovery, copies and remedies happen under load.
+                // Pause the load only now, so that recovery, copies and remedies happen under load.
                 if paused.is_none() {
                     paused = Some(world.load.pause().await);
                 }
-                // The longer nothing happens, the slower the machine may be.
+                // The timeout grows while there is no progress, in case the machine is slow.
                 let timeout = 2 + progress.elapsed().as_secs() / 3;
-                let waited = world.untorn.ask(&format!("status --wait --timeout {timeout}s"));
+                let waited = world.untorn.run(&format!("status --wait --timeout {timeout}s"));
                 replication = world.untorn.replication();
                 is_green = waited.is_ok() && replication["state"] == "running";
             }
@@ -89,53 +89,53 @@ impl Checkpoints {
                 if self.green_too_early.is_none() {
                     self.green_too_early = Some(world.failure(Kind::GreenTooEarly, difference));
                 }
-            } else if let Some(trouble) = self.next_trouble(&replication, &followed) {
-                follow(world, &trouble, &mut followed).await?;
+            } else if let Some(problem) = self.next_problem(&replication, &followed) {
+                follow(world, &problem, &mut followed).await?;
                 (progress, differs_since) = (Instant::now(), None);
                 continue;
             } else if progress.elapsed() > self.timeouts.stuck {
-                let what = replication["headline"].as_str().unwrap_or("no status").to_owned();
-                return Err(world.failure(Kind::Stuck, what));
+                let headline = replication["headline"].as_str().unwrap_or("no status").to_owned();
+                return Err(world.failure(Kind::Stuck, headline));
             } else if progress.elapsed() > RETRY_AFTER {
-                let _ = world.untorn.ask("retry");
+                let _ = world.untorn.run("retry");
             }
             tokio::time::sleep(POLL).await;
         }
     }
 
-    /// The first trouble with a remedy that was not followed just now.
-    fn next_trouble(&self, replication: &Value, followed: &Followed) -> Option<Value> {
-        let is_due = |trouble: &Value| {
-            followed.get(&remedy(trouble)).is_none_or(|(_, last)| last.elapsed() > self.timeouts.remedy)
+    /// Returns the first problem with a remedy that was not followed recently.
+    fn next_problem(&self, replication: &Value, followed: &Followed) -> Option<Value> {
+        let is_due = |problem: &Value| {
+            followed.get(&remedy(problem)).is_none_or(|(_, last)| last.elapsed() > self.timeouts.remedy)
         };
-        let troubles = replication["troubles"].as_array()?.iter().map(released::complete);
-        troubles.filter(is_actionable).find(is_due)
+        let problems = replication["troubles"].as_array()?.iter().map(released::complete);
+        problems.filter(is_actionable).find(is_due)
     }
 }
 
-async fn follow(world: &mut World, trouble: &Value, followed: &mut Followed) -> Result<(), Failure> {
-    let remedy = remedy(trouble);
+async fn follow(world: &mut World, problem: &Value, followed: &mut Followed) -> Result<(), Failure> {
+    let remedy = remedy(problem);
     let times = followed.get(&remedy).map_or(0, |(times, _)| *times);
     if times == MAX_REPEATS || followed.len() == MAX_REMEDIES {
         return Err(world.failure(Kind::RemedyUseless, remedy));
     }
-    if trouble["offline"] == true && world.setup.publication == Publication::Listed {
-        // An untorn that starts over cannot know that a table used to be published.
+    if problem["offline"] == true && world.setup.publication == Publication::Listed {
+        // A reinitialized untorn cannot know that a table used to be published.
         world.at_sources(On::All, "SELECT lab.publish_all()", false).await?;
     }
-    world.note(format!("  remedy for {}: {remedy}", trouble["kind"].as_str().unwrap_or("a trouble")));
+    world.note(format!("  remedy for {}: {remedy}", problem["kind"].as_str().unwrap_or("a trouble")));
     world.count("remedies");
     let mut servers: Vec<_> = world.sources.iter().map(|source| (source.name.as_str(), &source.server)).collect();
     servers.extend(world.replica.iter().map(|replica| (REPLICA, replica)));
-    let outcome = world.untorn.follow(&servers, trouble).await;
+    let outcome = world.untorn.follow(&servers, problem).await;
     followed.insert(remedy, (times + 1, Instant::now()));
     let Err(error) = outcome else { return Ok(()) };
-    // The last check of the tables may be from before the schedule itself undid the cause.
-    let (begun, is_from_check) = (Instant::now(), trouble["streams"].as_array().is_some_and(Vec::is_empty));
-    while is_from_check && begun.elapsed() < STALE_FOR {
+    // The last table check may predate the moment at which the schedule itself undid the cause.
+    let (started_at, is_from_check) = (Instant::now(), problem["streams"].as_array().is_some_and(Vec::is_empty));
+    while is_from_check && started_at.elapsed() < STALE_FOR {
         if world.untorn.replication()["troubles"]
             .as_array()
-            .is_some_and(|troubles| troubles.iter().all(|other| other["text"] != trouble["text"]))
+            .is_some_and(|problems| problems.iter().all(|other| other["text"] != problem["text"]))
         {
             world.count("stale_remedies");
             return Ok(());
@@ -145,12 +145,12 @@ async fn follow(world: &mut World, trouble: &Value, followed: &mut Followed) -> 
     Err(world.failure(Kind::RemedyFailed, error))
 }
 
-/// A trouble's remedy in one line.
-fn remedy(trouble: &Value) -> String {
-    let mut steps = Vec::from_iter((trouble["offline"] == true).then(|| "with untorn stopped".to_owned()));
-    if let Some(sql) = trouble["sql"].as_str() {
-        steps.push(format!("{}: {}", trouble["sql_server"].as_str().unwrap_or("?"), sql.replace('\n', " ")));
+/// Formats a problem's remedy as one line.
+fn remedy(problem: &Value) -> String {
+    let mut steps = Vec::from_iter((problem["offline"] == true).then(|| "with untorn stopped".to_owned()));
+    if let Some(sql) = problem["sql"].as_str() {
+        steps.push(format!("{}: {}", problem["sql_server"].as_str().unwrap_or("?"), sql.replace('\n', " ")));
     }
-    steps.extend(trouble["commands"].as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned));
+    steps.extend(problem["commands"].as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned));
     steps.join(" | ")
 }

@@ -10,7 +10,7 @@ use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use tokio_postgres::Client;
 
-/// The first table that differs, and how. The load must be paused.
+/// Describes the first table that differs. The load must be paused.
 pub async fn difference(world: &World) -> Option<String> {
     let sources = sessions(&world.sources).await;
     let mut tables: BTreeMap<String, Vec<&Client>> = BTreeMap::new();
@@ -43,29 +43,29 @@ async fn compare(world: &World, table: &str, sources: &[&Client], replica: Optio
     for source in sources {
         expected.extend(execute(source, &format!("SELECT ROW({list}) FROM {table}")).await);
     }
-    let held = match replica {
-        Some(replica) => selected(replica, table, &list, &world.removed).await?,
-        None => scanned(world, table, sources, &columns).await?,
+    let actual = match replica {
+        Some(replica) => select_rows(replica, table, &list, &world.removed).await?,
+        None => scan_rows(world, table, sources, &columns).await?,
     };
     let sql =
-        format!("SELECT ROW({list}) FROM json_populate_recordset(NULL::{table}, $rows$[{}]$rows$)", held.join(","));
-    let held = execute(sources[0], &sql).await;
+        format!("SELECT ROW({list}) FROM json_populate_recordset(NULL::{table}, $rows$[{}]$rows$)", actual.join(","));
+    let actual = execute(sources[0], &sql).await;
 
     let mut surplus: BTreeMap<&String, i64> = BTreeMap::new();
     expected.iter().for_each(|row| *surplus.entry(row).or_default() -= 1);
-    held.iter().for_each(|row| *surplus.entry(row).or_default() += 1);
+    actual.iter().for_each(|row| *surplus.entry(row).or_default() += 1);
     let only =
         |sign: i64| -> Vec<_> { surplus.iter().filter(|(_, n)| n.signum() == sign).map(|(row, _)| row).collect() };
     let (missing, extra) = (only(-1), only(1));
     if missing.is_empty() && extra.is_empty() {
         return Ok(());
     }
-    let some = |rows: &[&&String]| format!("{} {:?}", rows.len(), &rows[..rows.len().min(2)]);
-    Err(format!("of {} rows ({list}), missing {}, extra {}", expected.len(), some(&missing), some(&extra)))
+    let summarize = |rows: &[&&String]| format!("{} {:?}", rows.len(), &rows[..rows.len().min(2)]);
+    Err(format!("of {} rows ({list}), missing {}, extra {}", expected.len(), summarize(&missing), summarize(&extra)))
 }
 
-/// A PostgreSQL replica's rows. It may keep those of a removed source.
-async fn selected(replica: &Client, table: &str, list: &str, removed: &[u64]) -> Result<Vec<String>, String> {
+/// Reads a PostgreSQL replica's rows, except those of removed sources, which it may retain.
+async fn select_rows(replica: &Client, table: &str, list: &str, removed: &[u64]) -> Result<Vec<String>, String> {
     let sql = format!(
         "SELECT to_json(r)::text FROM (SELECT {list} FROM public.{table}
          WHERE id / {IDS_PER_SOURCE} <> ALL (ARRAY{removed:?}::bigint[])) r"
@@ -76,8 +76,8 @@ async fn selected(replica: &Client, table: &str, list: &str, removed: &[u64]) ->
     Ok(rows.iter().map(|row| row.get(0)).collect())
 }
 
-/// An embedded replica's rows. It has each partition as a table, and no table before its first row.
-async fn scanned(world: &World, table: &str, sources: &[&Client], columns: &[String]) -> Result<Vec<String>, String> {
+/// Reads an embedded replica's rows. It stores each partition as a table, and has no table until its first row.
+async fn scan_rows(world: &World, table: &str, sources: &[&Client], columns: &[String]) -> Result<Vec<String>, String> {
     let mut parts = BTreeSet::new();
     for source in sources {
         parts.extend(execute(source, &format!("SELECT relid FROM pg_partition_tree('{table}') WHERE isleaf")).await);
@@ -87,7 +87,7 @@ async fn scanned(world: &World, table: &str, sources: &[&Client], columns: &[Str
     }
     let mut rows = Vec::new();
     for part in parts {
-        let text = match world.untorn.ask(&format!("scan --table public.{part} --format json")) {
+        let text = match world.untorn.run(&format!("scan --table public.{part} --format json")) {
             Ok(text) => text,
             Err(_) if is_empty(&part, sources).await => continue,
             Err(error) => return Err(error),

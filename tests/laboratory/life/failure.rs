@@ -1,39 +1,39 @@
-//! The ways in which a life fails.
+//! The ways in which a scenario fails.
 
 use std::fmt::{Display, Formatter};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Kind {
-    /// The sides differ under a green status, and stay so.
+    /// The sides differ permanently under a green status.
     Wrong,
-    /// The sides differed under a green status, which untorn then withdrew or made true.
+    /// The sides differed under a green status, until the status changed or the replica caught up.
     GreenTooEarly,
     /// Printed SQL or a printed command failed.
     RemedyFailed,
-    /// The remedies succeed, and the trouble comes back.
+    /// The remedies succeed, but the problem comes back.
     RemedyUseless,
-    /// Not green, and nothing is left to follow.
+    /// The status is not green, and there is no remedy left to follow.
     Stuck,
-    /// An administrator's statement waits for a lock although untorn is free to run.
+    /// An administrator's statement waits for a lock although untorn is not paused.
     Blocked,
-    /// The daemon ended by itself.
-    Ended,
+    /// The daemon exited by itself.
+    Exited,
 }
 
 #[derive(Clone, Debug)]
 pub struct Failure {
     pub kind: Kind,
-    pub what: String,
-    /// What was done until then, a line for each action and remedy.
+    pub detail: String,
+    /// The actions and remedies up to the failure, one per line.
     pub script: Vec<String>,
-    /// The status and the end of the log at that moment.
+    /// The status and the end of the daemon's log at the time of the failure.
     pub evidence: String,
-    /// The index of the event during which it was noticed.
+    /// The index of the event during which the failure was detected.
     pub event: usize,
 }
 
 impl Display for Failure {
-    fn fmt(&self, to: &mut Formatter<'_>) -> std::fmt::Result {
+    fn fmt(&self, f: &mut Formatter<'_>) -> std::fmt::Result {
         let kind = match self.kind {
             Kind::Wrong => "wrong rows under a green status",
             Kind::GreenTooEarly => "green too early",
@@ -41,8 +41,8 @@ impl Display for Failure {
             Kind::RemedyUseless => "the remedies do not lead to green",
             Kind::Stuck => "not green, and no remedy",
             Kind::Blocked => "a statement is blocked",
-            Kind::Ended => "untorn ended by itself",
+            Kind::Exited => "untorn ended by itself",
         };
-        write!(to, "{kind}: {}", self.what)
+        write!(f, "{kind}: {}", self.detail)
     }
 }

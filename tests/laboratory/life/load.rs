@@ -1,4 +1,4 @@
-//! The application at work: two-phase transfers between the sources, and ordinary writes to the busy tables.
+//! The application's load: two-phase transfers between the sources, and ordinary writes to the busy tables.
 
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
@@ -10,14 +10,14 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::task::JoinHandle;
 use tokio_postgres::Client;
 
-/// Between two rounds. The load is there to overlap with events, not to be heavy.
+/// The pause between two rounds. The load only needs to overlap with events, not to be heavy.
 const INTERVAL: Duration = Duration::from_millis(50);
-/// Shorter than `deadlock_timeout`, so that the load gives way to a migration.
+/// The lock timeout is shorter than `deadlock_timeout`, so that the load yields to a migration.
 const BEGIN: &str = "BEGIN; SET LOCAL lock_timeout = '200ms'";
 const WRITE: &str = "SELECT lab.write(name) FROM (SELECT name FROM lab.tables
     WHERE name ~ '^(orders|items|events|visits|busy_.*)$' ORDER BY random() LIMIT 1) chosen";
 
-/// A session for each source. While it is held the load pauses, and none of its transactions is open or prepared.
+/// A guard on the sessions, one per source. While it is held, the load is paused and has no open or prepared transaction.
 pub type Paused = OwnedMutexGuard<Vec<Client>>;
 
 pub struct Load {
@@ -37,7 +37,7 @@ impl Load {
         Arc::clone(&self.sessions).lock_owned().await
     }
 
-    /// How many were committed.
+    /// The number of committed transfers.
     pub fn transfers(&self) -> u64 {
         self.transfers.load(Ordering::Relaxed)
     }
@@ -62,7 +62,7 @@ async fn work(sessions: Arc<Mutex<Vec<Client>>>, transfers: Arc<AtomicU64>) {
     }
 }
 
-/// Moves an amount from the first source to the second. Each part also writes to a table that events may alter.
+/// Moves an amount from the first source to the second. Each branch also writes to a table that events may alter.
 async fn transfer(sessions: &[&Client], gid: &str, amount: i32) -> bool {
     let mut prepared = Vec::new();
     for (session, amount) in sessions.iter().zip([-amount, amount]) {
@@ -75,13 +75,13 @@ async fn transfer(sessions: &[&Client], gid: &str, amount: i32) -> bool {
     let commits = prepared.len() == sessions.len();
     let end = format!("{} PREPARED '{gid}'", if commits { "COMMIT" } else { "ROLLBACK" });
     for session in prepared {
-        // Servers end only while the load pauses, or with the life.
+        // Servers stop only while the load is paused, or at the end of the scenario.
         let _ = session.batch_execute(&end).await;
     }
     commits
 }
 
-/// A migration may make any statement fail.
+/// Runs statements in a transaction and returns whether they succeeded. A migration can make any statement fail.
 async fn attempt(session: &Client, sql: &str) -> bool {
     let succeeded = session.batch_execute(&format!("{BEGIN}; {sql}")).await.is_ok();
     if !succeeded {

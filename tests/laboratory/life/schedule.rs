@@ -1,16 +1,16 @@
-//! What a seed decides: the installation, and the events of its life.
+//! What a seed determines: the installation, and the events of its scenario.
 //!
-//! Any selection of a schedule's events is a fair schedule too, so shrinking only needs to leave events out.
+//! Any subset of a schedule's events is also a valid schedule, so shrinking only needs to remove events.
 
 use super::events::{self, Draw};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::fmt::{Display, Formatter};
 
-/// Rounds of a life. Each ends with a checkpoint.
+/// The number of rounds in a scenario. Each ends with a checkpoint.
 const ROUNDS: usize = 4;
-/// The most events of a round, beside those that hold untorn up.
-const AT_ONCE: usize = 4;
+/// The maximum number of events per round, not counting those that pause untorn.
+const MAX_EVENTS: usize = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Replica {
@@ -36,7 +36,7 @@ pub struct Setup {
     pub slow_copies: bool,
 }
 
-/// Which sources. A number counts round the sources that exist at the time.
+/// Selects sources. An index is taken modulo the number of sources that exist at the time.
 #[derive(Clone, Copy, Debug)]
 pub enum On {
     All,
@@ -48,14 +48,14 @@ pub enum On {
 pub enum Action {
     /// Statements in one transaction. They are run again on a source that loses them in a restore.
     Migrate(On, String),
-    /// The same, but a restore loses them for good.
+    /// Like `Migrate`, but a restore loses them permanently.
     Write(On, String),
     /// Statements at a PostgreSQL replica.
     AtReplica(String),
     Wait(u64),
     /// An operator's command, which untorn may refuse.
     Command(String),
-    /// Deletes a row of this table at a PostgreSQL replica, and asks for a new copy.
+    /// Deletes a row of this table on a PostgreSQL replica, and requests a recopy.
     Repair(String),
     Stop,
     Kill,
@@ -79,19 +79,19 @@ pub enum Action {
 #[derive(Clone, Debug, Default)]
 pub struct Event {
     pub kind: &'static str,
-    /// Usually a table. An open event of the same subject is finished first, or the sources would end with different schemas.
+    /// Usually a table. An open event with the same subject is finished first, or the sources would end up with different schemas.
     pub subject: String,
     pub now: Vec<Action>,
-    /// Its second half. Until then the event is open, and others happen.
+    /// The event's second half. Until it runs, the event is open and others may happen.
     pub later: Vec<Action>,
-    /// It happens before untorn's first start.
+    /// Whether the event happens before untorn's first start.
     pub early: bool,
 }
 
 #[derive(Clone, Debug)]
 pub struct Schedule {
     pub setup: Setup,
-    /// A checkpoint follows the last one.
+    /// The events. A checkpoint implicitly follows the last one.
     pub events: Vec<Event>,
 }
 
@@ -99,7 +99,7 @@ impl Schedule {
     /// With `only`, each round has one event of that kind.
     pub fn draw(seed: u64, only: Option<&str>) -> Self {
         let mut rng = SmallRng::seed_from_u64(seed);
-        // By turns, so that a few lives cover all.
+        // Rotate through the kinds, so that a few scenarios cover them all.
         let replica = [Replica::Embedded, Replica::Postgres, Replica::PostgresCreating][(seed % 3) as usize];
         let publications = [Publication::Listed, Publication::AllTables, Publication::Schema];
         let publication = publications[((seed + seed.div_ceil(3)) % 3) as usize];
@@ -113,7 +113,7 @@ impl Schedule {
             if round > 0 {
                 events.push(Event::simple("checkpoint", Action::Checkpoint));
             }
-            let count = if only.is_some() { 1 } else { rng.random_range(1..=AT_ONCE) };
+            let count = if only.is_some() { 1 } else { rng.random_range(1..=MAX_EVENTS) };
             let mut group: Vec<Event> = (0..count).map(|_| draw.event(only)).collect();
             let mut extras = Vec::new();
             if rng.random_bool(0.6) {
@@ -145,7 +145,7 @@ impl Event {
 }
 
 impl Display for Schedule {
-    fn fmt(&self, to: &mut Formatter<'_>) -> std::fmt::Result {
+    fn fmt(&self, f: &mut Formatter<'_>) -> std::fmt::Result {
         let name = |event: &Event| match event.subject.as_str() {
             "" | events::UNTORN => event.kind.to_owned(),
             subject => format!("{}({subject})", event.kind),
@@ -153,7 +153,7 @@ impl Display for Schedule {
         let names: Vec<String> = self.events.iter().map(name).collect();
         let Setup { replica, publication, slow_copies } = self.setup;
         write!(
-            to,
+            f,
             "{replica:?}, {publication:?}{}: {}",
             if slow_copies { ", slow copies" } else { "" },
             names.join(", ")

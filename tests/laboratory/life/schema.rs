@@ -1,23 +1,23 @@
-//! The application's tables at the start, and the roles as the manual has them.
+//! The application's initial tables, and the roles as the manual describes them.
 //!
-//! Every table has a column `id`, whose millions are the number of the source that owns the row.
+//! Every table has a column `id`. Its millions digit is the number of the source that owns the row.
 
 use super::schedule::{Publication, Replica, Setup};
 
-/// Ids of one source.
+/// The size of each source's ID range.
 pub const IDS_PER_SOURCE: u64 = 1_000_000;
 /// Tables that migrations alter. The load writes to the first two.
 pub const MIGRATED: [&str; 4] = ["orders", "items", "settings", "notes"];
-/// What a plain table has.
+/// The columns of a plain table.
 pub const COLUMNS: &str = "id bigint PRIMARY KEY, tenant int NOT NULL, n int";
-/// What a migrated table has beside: types that can be widened, and columns that can be dropped.
+/// The additional columns of a migrated table: some whose types can be widened, and some that can be dropped.
 const MORE_COLUMNS: &str = "price numeric(8,2), ratio real, day date, seen timestamp(0), note text, tag text";
 
 /// Functions that write to any table.
 pub const FUNCTIONS: &str = include_str!("functions.sql");
 pub const SOURCE_ROLE: &str = "CREATE ROLE replicator LOGIN REPLICATION";
 
-/// The same at the sources and at a PostgreSQL replica.
+/// The table definitions, which are the same on the sources and on a PostgreSQL replica.
 fn tables() -> String {
     let migrated = MIGRATED.map(|table| format!("CREATE TABLE {table} ({COLUMNS}, {MORE_COLUMNS});")).concat();
     format!(
@@ -43,9 +43,9 @@ pub fn source() -> String {
     )
 }
 
-/// The first rows of the source with this number, and its publication.
+/// Creates the initial rows and the publication of the source with this number.
 pub fn populate(number: u64, publication: Publication) -> String {
-    let what = match publication {
+    let tables = match publication {
         Publication::Listed => "; SELECT lab.publish_all()",
         Publication::AllTables => " FOR ALL TABLES",
         Publication::Schema => " FOR TABLES IN SCHEMA public",
@@ -53,7 +53,7 @@ pub fn populate(number: u64, publication: Publication) -> String {
     format!(
         "SELECT setval('lab.ids', {});
          SELECT lab.insert(name, 5) FROM lab.tables WHERE name !~ '^(amounts|empty)_';
-         CREATE PUBLICATION untorn{what}",
+         CREATE PUBLICATION untorn{tables}",
         number * IDS_PER_SOURCE
     )
 }

@@ -1,29 +1,29 @@
-//! Makes a failing schedule shorter, by playing it again with fewer events.
+//! Shortens a failing schedule by replaying it with fewer events.
 
 use super::checkpoint::Timeouts;
 use super::failure::{Failure, Kind};
 use super::play::play;
 use super::schedule::{Event, Schedule};
 
-/// The most lives that are played for one failure.
+/// The maximum number of replays for one failure.
 const MAX_TRIES: u32 = 20;
 
 /// The shortest schedule found that fails in the same way, and its failure.
 pub async fn shrink(schedule: &Schedule, failure: &Failure) -> Option<(Schedule, Failure)> {
     let with = |events: &[Event]| Schedule { setup: schedule.setup, events: events.to_vec() };
-    let alike = async |events: &[Event], timeouts| {
+    let same_failure = async |events: &[Event], timeouts| {
         play(&with(events), timeouts, false).await.failure.filter(|found| found.kind == failure.kind)
     };
     let (mut tries, mut latest) = (0, failure.clone());
     let mut fails = async |events: &[Event]| {
         tries += 1;
-        tries <= MAX_TRIES && alike(events, Timeouts::SHORT).await.map(|found| latest = found).is_some()
+        tries <= MAX_TRIES && same_failure(events, Timeouts::SHORT).await.map(|found| latest = found).is_some()
     };
 
     let mut events = schedule.events[..schedule.events.len().min(failure.event + 1)].to_vec();
     // The final checkpoint is implied.
     events.pop_if(|event| event.is_checkpoint());
-    // Both sides were equal at the checkpoint before, so the last round is usually enough.
+    // Both sides were equal at the previous checkpoint, so the last round is usually enough.
     if let Some(last) = events.iter().rposition(Event::is_checkpoint)
         && fails(&events[last + 1..]).await
     {
@@ -33,14 +33,14 @@ pub async fn shrink(schedule: &Schedule, failure: &Failure) -> Option<(Schedule,
     while size > 0 {
         let mut from = 0;
         while from < events.len() && size < events.len() {
-            let less = [&events[..from], &events[events.len().min(from + size)..]].concat();
-            if fails(&less).await { events = less } else { from += size }
+            let candidate = [&events[..from], &events[events.len().min(from + size)..]].concat();
+            if fails(&candidate).await { events = candidate } else { from += size }
         }
         size /= 2;
     }
-    // A short timeout can fake any other failure. This one is a race, which may not happen again.
+    // Confirm with the full timeouts, because short ones can cause false failures. `GreenTooEarly` is exempt: it is a race and may not recur.
     if failure.kind != Kind::GreenTooEarly {
-        latest = alike(&events, Timeouts::FULL).await?;
+        latest = same_failure(&events, Timeouts::FULL).await?;
     }
     Some((with(&events), latest))
 }

@@ -1,4 +1,4 @@
-//! One source server, and what can happen to it.
+//! One source server, and the operations on it.
 
 use super::super::support::postgres::{Postgres, program};
 use super::schedule::Publication;
@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use tempfile::TempDir;
 
-/// Small, because a life starts many servers and copies their directories.
+/// Minimal settings, because a scenario starts many servers and copies their directories.
 const SETTINGS: [&str; 3] = ["timezone=UTC", "shared_buffers=16MB", "autovacuum=off"];
-/// untorn may take the slot again between two statements.
+/// Drops the slot. It can fail, because untorn may reacquire the slot between the two statements.
 const DROP_SLOT: &str =
     "SELECT pg_terminate_backend(active_pid, 5000) FROM pg_replication_slots WHERE slot_name = 'untorn';
     SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = 'untorn'";
@@ -20,7 +20,7 @@ pub async fn start_server() -> Postgres {
 
 pub struct Source {
     pub name: String,
-    /// From 1. It decides the name, and the ids of the rows.
+    /// Starts at 1. Determines the name and the IDs of the rows.
     pub number: u64,
     pub server: Postgres,
     image: Option<TempDir>,
@@ -29,7 +29,7 @@ pub struct Source {
 }
 
 impl Source {
-    /// A server with this schema, rows of its own, and a publication.
+    /// Starts a server with this schema, its own rows, and a publication.
     pub async fn start(number: u64, schema: &str, publication: Publication) -> Self {
         let server = start_server().await;
         for sql in [schema::SOURCE_ROLE, schema, &schema::populate(number, publication)] {
@@ -39,21 +39,21 @@ impl Source {
         Self { name, number, server, image: None, migrations: Vec::new() }
     }
 
-    /// Its entry in untorn's configuration.
+    /// Returns its entry in untorn's configuration.
     pub fn entry(&self) -> String {
         let url = format!("postgres://replicator@127.0.0.1:{}/postgres?sslmode=disable", self.server.port());
         format!("[[source.servers]]\nname = '{}'\nurl = '{url}'\npublication = 'untorn'\nslot = 'untorn'\n", self.name)
     }
 
-    /// Its schema as it is now, without the publication.
+    /// Dumps its current schema, without the publication.
     pub fn dump_schema(&self) -> String {
         let mut dump = Command::new(program("pg_dump"));
         let output =
             dump.args(["--schema-only", "--no-publications"]).arg(self.server.url("postgres")).output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         // Backslash commands are for psql. An index's function may need the usual search path.
-        let wanted = |line: &&str| !line.starts_with('\\') && !line.contains("'search_path'");
-        String::from_utf8_lossy(&output.stdout).lines().filter(wanted).collect::<Vec<_>>().join("\n")
+        let is_kept = |line: &&str| !line.starts_with('\\') && !line.contains("'search_path'");
+        String::from_utf8_lossy(&output.stdout).lines().filter(is_kept).collect::<Vec<_>>().join("\n")
     }
 
     pub async fn crash(&mut self) {
@@ -63,7 +63,7 @@ impl Source {
 
     /// Copies its data directory, as a snapshot of its disk would.
     pub async fn take_image(&mut self) {
-        // A crash, because a shutdown waits for an untorn that is frozen.
+        // Crash the server, because a clean shutdown would wait for a frozen untorn.
         self.server.kill();
         let image = tempfile::tempdir().unwrap();
         copy_contents(&self.data(), image.path());
@@ -72,11 +72,11 @@ impl Source {
         self.server.start_server().await;
     }
 
-    /// Puts the image back, and runs the lost migrations again so that all sources have the same schema.
+    /// Restores the image, and reruns the lost migrations so that all sources have the same schema.
     pub async fn restore(&mut self) {
         let image = self.image.take().expect("an image was taken");
         self.server.kill();
-        // The directory itself stays: the server finds the shared memory that it left by its inode.
+        // Keep the directory itself: the server finds its leftover shared memory by the directory's inode.
         for entry in std::fs::read_dir(self.data()).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) }.unwrap();
@@ -88,7 +88,7 @@ impl Source {
         }
     }
 
-    /// Makes it a standby that has everything, the slot too, and promotes that: a new timeline begins.
+    /// Restarts the server as a standby that has all data and the slot, and promotes it, which starts a new timeline.
     pub async fn promote(&mut self) {
         self.server.kill();
         std::fs::write(self.data().join("standby.signal"), "").unwrap();
@@ -96,7 +96,7 @@ impl Source {
         assert_eq!(self.server.execute("SELECT pg_promote()").await, ["t"]);
     }
 
-    /// Whether the slot is gone.
+    /// Drops untorn's slot, and returns whether that succeeded.
     pub async fn drop_slot(&self) -> bool {
         let session = self.server.connect().await;
         for _ in 0..10 {
@@ -108,7 +108,7 @@ impl Source {
     }
 
     fn data(&self) -> PathBuf {
-        self.server.socket_folder().join("data")
+        self.server.socket_dir().join("data")
     }
 }
 

@@ -1,17 +1,17 @@
 //! The program under test: its daemon, and its commands.
 
-use super::super::support::daemon::{Daemon, built};
+use super::super::support::daemon::{Daemon, binary_path};
 use super::super::support::postgres::Postgres;
 use super::super::support::remedy;
 use serde_json::Value;
 use std::path::PathBuf;
 use std::process::{Command, ExitStatus};
 
-/// Names another build than the one beside the campaign.
+/// The environment variable that names a build to test instead of the campaign's own.
 const PROGRAM: &str = "UNTORN_PROGRAM";
-/// Bounds a command that hangs.
+/// The timeout for a command that hangs.
 const COMMAND_TIMEOUT: &str = "60s";
-/// Lines of the log that are shown with a failure.
+/// The number of log lines that are printed with a failure.
 const LOG_LINES: usize = 15;
 
 #[derive(Clone, Copy, PartialEq)]
@@ -28,9 +28,9 @@ pub struct Untorn {
 }
 
 impl Untorn {
-    /// It is not started.
+    /// Configures the daemon without starting it.
     pub fn new(sections: &str) -> Self {
-        let program = std::env::var_os(PROGRAM).map_or_else(built, PathBuf::from);
+        let program = std::env::var_os(PROGRAM).map_or_else(binary_path, PathBuf::from);
         Self { program, daemon: Daemon::new(sections), state: State::Down }
     }
 
@@ -42,7 +42,7 @@ impl Untorn {
         self.daemon.reconfigure(sections);
     }
 
-    /// Starts it, or lets it continue.
+    /// Starts the daemon, or resumes it if it is frozen.
     pub fn resume(&mut self) {
         match std::mem::replace(&mut self.state, State::Running) {
             State::Down => remedy::start(&self.program, &mut self.daemon),
@@ -72,13 +72,13 @@ impl Untorn {
         }
     }
 
-    /// How it ended, if it did so by itself.
-    pub fn has_ended(&mut self) -> Option<ExitStatus> {
-        self.daemon.has_ended().inspect(|_| self.state = State::Down)
+    /// Returns the exit status if the daemon has exited by itself.
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
+        self.daemon.try_wait().inspect(|_| self.state = State::Down)
     }
 
-    /// Runs a command, in which `FILE` is the configuration. The answer is its standard output, the error its standard error.
-    pub fn ask(&self, line: &str) -> Result<String, String> {
+    /// Runs a command, with `FILE` replaced by the configuration file. Returns its standard output, or its standard error if it fails.
+    pub fn run(&self, line: &str) -> Result<String, String> {
         let mut command = Command::new("timeout");
         command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
         command.env("UNTORN_ADMIN", self.daemon.admin_url()).arg(COMMAND_TIMEOUT).arg(&self.program);
@@ -88,22 +88,22 @@ impl Untorn {
         if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
     }
 
-    /// `replication` of the status, or null while it does not answer.
+    /// Returns the `replication` field of the status, or null if the daemon does not respond.
     pub fn replication(&self) -> Value {
         let parse =
             |text: String| serde_json::from_str::<Value>(&text).expect("the status is JSON")["replication"].take();
-        self.ask("status --format json").map(parse).unwrap_or_default()
+        self.run("status --format json").map(parse).unwrap_or_default()
     }
 
-    pub async fn follow(&mut self, servers: &[(&str, &Postgres)], trouble: &Value) -> Result<(), String> {
-        remedy::follow_with(&self.program, &mut self.daemon, servers, trouble).await
+    pub async fn follow(&mut self, servers: &[(&str, &Postgres)], problem: &Value) -> Result<(), String> {
+        remedy::follow_with(&self.program, &mut self.daemon, servers, problem).await
     }
 
-    /// Its status, and the end of its log.
+    /// Returns the daemon's status and the end of its log.
     pub fn evidence(&self) -> String {
         let log = self.daemon.log();
         let lines: Vec<&str> = log.lines().collect();
         let end = lines[lines.len().saturating_sub(LOG_LINES)..].join("\n");
-        format!("-- status\n{}\n-- log\n{end}", self.ask("status").unwrap_or_else(|error| error))
+        format!("-- status\n{}\n-- log\n{end}", self.run("status").unwrap_or_else(|error| error))
     }
 }

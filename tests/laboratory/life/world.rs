@@ -1,4 +1,4 @@
-//! The servers and the daemon of one life, and the record of what was done to them.
+//! The servers and the daemon of one scenario, and the record of what was done to them.
 
 use super::super::support::postgres::Postgres;
 use super::super::trial::{Counts, count};
@@ -13,7 +13,7 @@ use tokio_postgres::Client;
 /// The name of a PostgreSQL replica's server in the configuration.
 pub const REPLICA: &str = "replica";
 
-// Dropped in this order: those who use the servers end first.
+// Fields are dropped in this order, so that the servers' clients stop first.
 pub struct World {
     pub load: Load,
     pub untorn: Untorn,
@@ -24,7 +24,7 @@ pub struct World {
     pub setup: Setup,
     /// The numbers of the sources that were removed.
     pub removed: Vec<u64>,
-    /// The index of the event that is played.
+    /// The index of the current event.
     pub event: usize,
     script: Vec<String>,
     pub counts: Counts,
@@ -32,7 +32,7 @@ pub struct World {
 }
 
 impl World {
-    /// Two sources under load, and the replica. untorn is not started.
+    /// Starts two sources under load, and the replica, but not untorn.
     pub async fn start(setup: Setup, trace: bool) -> Self {
         let mut sources = Vec::new();
         for number in 1..=2 {
@@ -59,7 +59,7 @@ impl World {
         world
     }
 
-    /// Writes the configuration for the servers that there are.
+    /// Writes the configuration for the current servers.
     pub fn configure(&self) {
         let mut text = "[source]\nkind = 'postgres'\n".to_owned();
         if self.setup.slow_copies {
@@ -77,15 +77,15 @@ impl World {
         self.untorn.reconfigure(&text);
     }
 
-    /// Indexes into `sources`.
+    /// Returns the indexes into `sources` that `on` selects.
     pub fn chosen(&self, on: On) -> Vec<usize> {
         let count = self.sources.len();
-        let wanted = |index: &usize| match on {
+        let is_selected = |index: &usize| match on {
             On::All => true,
             On::One(one) => *index == one % count,
             On::AllBut(one) => *index != one % count,
         };
-        (0..count).filter(wanted).collect()
+        (0..count).filter(is_selected).collect()
     }
 
     pub async fn unlock(&mut self) {
@@ -96,7 +96,7 @@ impl World {
         }
     }
 
-    /// Ends whatever holds untorn up.
+    /// Undoes whatever has stopped or paused untorn.
     pub async fn resume(&mut self) {
         self.unlock().await;
         match self.untorn.state() {
@@ -108,7 +108,7 @@ impl World {
     }
 
     pub async fn stop(&mut self) {
-        // It would wait for the lock while it drains.
+        // Otherwise untorn would wait for the lock while it drains.
         self.unlock().await;
         if self.untorn.state() != State::Down {
             self.note("untorn is stopped");
@@ -116,9 +116,9 @@ impl World {
         }
     }
 
-    /// Fails if the daemon has ended by itself.
+    /// Fails if the daemon has exited by itself.
     pub fn require_alive(&mut self) -> Result<(), Failure> {
-        self.untorn.has_ended().map_or(Ok(()), |status| Err(self.failure(Kind::Ended, status.to_string())))
+        self.untorn.exit_status().map_or(Ok(()), |status| Err(self.failure(Kind::Exited, status.to_string())))
     }
 
     /// Adds a line to the script.
@@ -130,12 +130,12 @@ impl World {
         self.script.push(line);
     }
 
-    pub fn count(&mut self, what: &'static str) {
-        count(&mut self.counts, what);
+    pub fn count(&mut self, name: &'static str) {
+        count(&mut self.counts, name);
     }
 
-    pub fn failure(&self, kind: Kind, what: String) -> Failure {
-        Failure { kind, what, script: self.script.clone(), evidence: self.untorn.evidence(), event: self.event }
+    pub fn failure(&self, kind: Kind, detail: String) -> Failure {
+        Failure { kind, detail, script: self.script.clone(), evidence: self.untorn.evidence(), event: self.event }
     }
 }
 

@@ -1,12 +1,12 @@
-//! Draws a case by its seed: what people have, and now and then what nobody thinks of.
+//! Generates a case from its seed: mostly common schemas, with occasional unusual features.
 
-use super::model::{Change, Column, End, Ending, Form, Id, Identity, Piece, Share, Table, What};
+use super::model::{Change, Column, Side, Ending, Form, Id, Identity, Element, RowSubset, Table, Operation};
 use super::types::{TYPES, Type};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
-/// Names that mean something to somebody.
+/// Names that are keywords, or otherwise special to some layer.
 const NAMES: &[&str] = &[
     "order",
     "Orders",
@@ -96,26 +96,26 @@ const SETTINGS: &[&str] = &[
     "tcp_user_timeout = 0",
 ];
 const ENCODINGS: &[&str] = &["ENCODING 'LATIN1' LOCALE 'C'", "ENCODING 'SQL_ASCII' LOCALE 'C'"];
-/// What stands at the replica, or at both, beside a table's columns.
-const EXTRAS: &[(End, &str)] = &[
-    (End::Replica, "ALTER TABLE % SET UNLOGGED"),
-    (End::Replica, "ALTER TABLE % ADD beside int DEFAULT 7"),
-    (End::Replica, "ALTER TABLE % SET (fillfactor = 50, autovacuum_enabled = off)"),
-    (End::Replica, "ALTER TABLE % REPLICA IDENTITY FULL"),
-    (End::Both, "CREATE RULE quiet AS ON UPDATE TO % DO ALSO NOTHING"),
-    (End::Both, "CREATE RULE quiet AS ON INSERT TO % DO ALSO NOTHING"),
-    (End::Both, "CREATE RULE quiet AS ON DELETE TO % DO ALSO NOTHING"),
-    (End::Both, "ALTER TABLE % ENABLE ROW LEVEL SECURITY"),
-    (End::Both, "ALTER TABLE % FORCE ROW LEVEL SECURITY"),
-    (End::Both, "COMMENT ON TABLE % IS 'a comment; with a \"word\"'"),
-    (End::Both, "CREATE VIEW seen AS SELECT * FROM %"),
-    (End::Both, "CREATE MATERIALIZED VIEW stored AS SELECT * FROM %"),
-    (End::Both, "ALTER TABLE % ADD CHECK (true) NOT VALID"),
+/// Additional objects and options of a table, on the replica or on both sides.
+const EXTRAS: &[(Side, &str)] = &[
+    (Side::Replica, "ALTER TABLE % SET UNLOGGED"),
+    (Side::Replica, "ALTER TABLE % ADD beside int DEFAULT 7"),
+    (Side::Replica, "ALTER TABLE % SET (fillfactor = 50, autovacuum_enabled = off)"),
+    (Side::Replica, "ALTER TABLE % REPLICA IDENTITY FULL"),
+    (Side::Both, "CREATE RULE quiet AS ON UPDATE TO % DO ALSO NOTHING"),
+    (Side::Both, "CREATE RULE quiet AS ON INSERT TO % DO ALSO NOTHING"),
+    (Side::Both, "CREATE RULE quiet AS ON DELETE TO % DO ALSO NOTHING"),
+    (Side::Both, "ALTER TABLE % ENABLE ROW LEVEL SECURITY"),
+    (Side::Both, "ALTER TABLE % FORCE ROW LEVEL SECURITY"),
+    (Side::Both, "COMMENT ON TABLE % IS 'a comment; with a \"word\"'"),
+    (Side::Both, "CREATE VIEW seen AS SELECT * FROM %"),
+    (Side::Both, "CREATE MATERIALIZED VIEW stored AS SELECT * FROM %"),
+    (Side::Both, "ALTER TABLE % ADD CHECK (true) NOT VALID"),
 ];
-const MORE: &[&str] = &["", "", "", " NOT NULL", " CHECK (true)"];
-const MORE_OF_TEXTS: &[&str] = &["", "", " COMPRESSION pglz", " COLLATE \"C\"", " DEFAULT 'none'"];
-/// What changes how values read, and no row.
-const OF_TYPES: &[&str] = &[
+const COLUMN_OPTIONS: &[&str] = &["", "", "", " NOT NULL", " CHECK (true)"];
+const TEXT_OPTIONS: &[&str] = &["", "", " COMPRESSION pglz", " COLLATE \"C\"", " DEFAULT 'none'"];
+/// Statements that change how values are printed, without changing any row.
+const TYPE_CHANGES: &[&str] = &[
     "ALTER TYPE kinds.mood RENAME VALUE 'good' TO 'fine'",
     "ALTER TYPE kinds.mood ADD VALUE 'none' BEFORE 'good'",
     "ALTER TYPE kinds.place ADD ATTRIBUTE zip text",
@@ -125,7 +125,7 @@ const OF_TYPES: &[&str] = &[
     "ALTER TYPE kinds.mood RENAME TO temper",
     "ALTER SCHEMA kinds RENAME TO sorts",
 ];
-const OF_TABLES: &[&str] = &[
+const TABLE_CHANGES: &[&str] = &[
     "ALTER TABLE % REPLICA IDENTITY FULL",
     "ALTER TABLE % REPLICA IDENTITY DEFAULT",
     "ALTER TABLE % SET (fillfactor = 70)",
@@ -139,21 +139,21 @@ const OF_TABLES: &[&str] = &[
     "GRANT SELECT ON % TO public",
 ];
 
-/// A case.
-pub fn case(seed: u64) -> Vec<Piece> {
-    let mut draw = Draw { rng: SmallRng::seed_from_u64(seed), ids: 0, pieces: Vec::new() };
+/// Generates the case for a seed.
+pub fn case(seed: u64) -> Vec<Element> {
+    let mut draw = Draw { rng: SmallRng::seed_from_u64(seed), ids: 0, elements: Vec::new() };
     draw.databases();
     for _ in 0..draw.rng.random_range(2..=6) {
         draw.table();
     }
     draw.changes();
-    draw.pieces
+    draw.elements
 }
 
 struct Draw {
     rng: SmallRng,
     ids: Id,
-    pieces: Vec<Piece>,
+    elements: Vec<Element>,
 }
 
 impl Draw {
@@ -162,52 +162,52 @@ impl Draw {
         self.ids
     }
 
-    fn of<T: Copy>(&mut self, all: &[T]) -> T {
+    fn pick<T: Copy>(&mut self, all: &[T]) -> T {
         *all.choose(&mut self.rng).expect("there are some")
     }
 
-    fn is(&mut self, chance: f64) -> bool {
-        self.rng.random_bool(chance)
+    fn happens(&mut self, probability: f64) -> bool {
+        self.rng.random_bool(probability)
     }
 
     fn databases(&mut self) {
-        if self.is(0.1) {
-            let (source, replica) = (self.of(ENCODINGS), if self.is(0.5) { "" } else { self.of(ENCODINGS) });
-            self.pieces.push(Piece::Database { source, replica });
+        if self.happens(0.1) {
+            let (source, replica) = (self.pick(ENCODINGS), if self.happens(0.5) { "" } else { self.pick(ENCODINGS) });
+            self.elements.push(Element::Database { source, replica });
         }
         for _ in 0..self.rng.random_range(0..4) {
-            let (end, setting) = (self.of(&[End::Source, End::Replica, End::Both]), self.of(SETTINGS));
-            self.pieces.push(Piece::Setting { end, setting });
+            let (end, setting) = (self.pick(&[Side::Source, Side::Replica, Side::Both]), self.pick(SETTINGS));
+            self.elements.push(Element::Setting { end, setting });
         }
-        if self.is(0.5) {
-            self.pieces.push(Piece::Publication(" WITH (publish_via_partition_root = true)"));
+        if self.happens(0.5) {
+            self.elements.push(Element::Publication(" WITH (publish_via_partition_root = true)"));
         }
-        if self.is(0.7) {
-            self.pieces.push(Piece::Copied);
+        if self.happens(0.7) {
+            self.elements.push(Element::Copied);
         }
     }
 
     fn name(&mut self, usual: &str) -> String {
-        if self.is(0.15) { self.of(NAMES).to_owned() } else { format!("{usual}{}", self.ids) }
+        if self.happens(0.15) { self.pick(NAMES).to_owned() } else { format!("{usual}{}", self.ids) }
     }
 
     fn table(&mut self) {
         let id = self.id();
         let parents: Vec<Id> = self
-            .pieces
+            .elements
             .iter()
-            .filter_map(|piece| match piece {
-                Piece::Table(table) if table.form == Form::Plain => Some(table.id),
+            .filter_map(|element| match element {
+                Element::Table(table) if table.form == Form::Plain => Some(table.id),
                 _ => None,
             })
             .collect();
         let form = match self.rng.random_range(0..10) {
             0..=1 => Form::Partitioned {
-                by: self.of(&["RANGE", "LIST", "HASH"]),
-                own_keys: self.is(0.3),
-                attached: self.is(0.3),
+                by: self.pick(&["RANGE", "LIST", "HASH"]),
+                own_keys: self.happens(0.3),
+                attached: self.happens(0.3),
             },
-            2 if !parents.is_empty() => Form::Child(self.of(&parents)),
+            2 if !parents.is_empty() => Form::Child(self.pick(&parents)),
             _ => Form::Plain,
         };
         let identity = match self.rng.random_range(0..12) {
@@ -220,91 +220,91 @@ impl Draw {
         };
         let table = Table {
             id,
-            schema: self.of(SCHEMAS),
+            schema: self.pick(SCHEMAS),
             name: self.name("t"),
-            number: self.of(NUMBERS),
-            number_type: self.of(NUMBER_TYPES),
+            number: self.pick(NUMBERS),
+            number_type: self.pick(NUMBER_TYPES),
             form,
             identity,
-            rows: self.of(&[0, 1, 7, 40]),
+            rows: self.pick(&[0, 1, 7, 40]),
         };
-        self.pieces.push(Piece::Table(table));
+        self.elements.push(Element::Table(table));
         for _ in 0..self.rng.random_range(0..7) {
-            let key = self.is(0.15);
+            let key = self.happens(0.15);
             let column = self.column(id, key);
-            self.pieces.push(Piece::Column(column));
+            self.elements.push(Element::Column(column));
         }
-        if self.is(0.2) {
-            let (end, sql) = self.of(EXTRAS);
-            self.pieces.push(Piece::Extra { table: id, end, sql });
+        if self.happens(0.2) {
+            let (end, sql) = self.pick(EXTRAS);
+            self.elements.push(Element::Extra { table: id, end, sql });
         }
     }
 
     fn column(&mut self, table: Id, key: bool) -> Column {
         let id = self.id();
-        let generated = self.is(if key { 0.3 } else { 0.06 });
-        let fits = |of: &&'static Type| (of.key || !key) && (of.fixed() || !generated);
-        let of = self.of(&TYPES.iter().filter(fits).collect::<Vec<_>>());
-        let nulls = !key && !generated && of.name != "kinds.mail" && self.is(0.4);
-        let more = match of.name {
+        let generated = self.happens(if key { 0.3 } else { 0.06 });
+        let fits = |ty: &&'static Type| (ty.key || !key) && (ty.is_immutable() || !generated);
+        let ty = self.pick(&TYPES.iter().filter(fits).collect::<Vec<_>>());
+        let nulls = !key && !generated && ty.name != "kinds.mail" && self.happens(0.4);
+        let options = match ty.name {
             _ if generated || key || nulls => "",
-            "text" | "varchar(40)" => self.of(MORE_OF_TEXTS),
-            _ => self.of(MORE),
+            "text" | "varchar(40)" => self.pick(TEXT_OPTIONS),
+            _ => self.pick(COLUMN_OPTIONS),
         };
-        Column { table, id, name: self.name("c"), of, key, nulls, generated, more }
+        Column { table, id, name: self.name("c"), ty, key, nulls, generated, options }
     }
 
     fn changes(&mut self) {
         let tables: Vec<Id> = self
-            .pieces
+            .elements
             .iter()
-            .filter_map(|piece| if let Piece::Table(table) = piece { Some(table.id) } else { None })
+            .filter_map(|element| if let Element::Table(table) = element { Some(table.id) } else { None })
             .collect();
         for transaction in 0..self.rng.random_range(3..9) {
-            if self.is(0.05) {
-                self.pieces.push(Piece::Restart);
+            if self.happens(0.05) {
+                self.elements.push(Element::Restart);
             }
-            let end = self.of(&[Ending::Commit, Ending::Commit, Ending::Commit, Ending::TwoPhase, Ending::Rollback]);
-            for _ in 0..self.of(&[1, 1, 2, 5]) {
-                let table = self.of(&tables);
-                let what = self.what(table);
-                self.pieces.push(Piece::Change(Change { transaction, end, table, what }));
+            let end = self.pick(&[Ending::Commit, Ending::Commit, Ending::Commit, Ending::TwoPhase, Ending::Rollback]);
+            for _ in 0..self.pick(&[1, 1, 2, 5]) {
+                let table = self.pick(&tables);
+                let op = self.operation(table);
+                self.elements.push(Element::Change(Change { transaction, end, table, op }));
             }
         }
-        // What was altered is written to once more.
+        // Write to every table once more, in case it was altered.
         for table in tables {
-            let what = What::Insert(1);
-            self.pieces.push(Piece::Change(Change { transaction: 100 + table, end: Ending::Commit, table, what }));
+            let op = Operation::Insert(1);
+            self.elements.push(Element::Change(Change { transaction: 100 + table, end: Ending::Commit, table, op }));
         }
     }
 
-    fn what(&mut self, table: Id) -> What {
+    fn operation(&mut self, table: Id) -> Operation {
         let columns: Vec<Id> = self
-            .pieces
+            .elements
             .iter()
-            .filter_map(|piece| match piece {
-                Piece::Column(column) if column.table == table => Some(column.id),
+            .filter_map(|element| match element {
+                Element::Column(column) if column.table == table => Some(column.id),
                 _ => None,
             })
             .collect();
-        let of = self.of(&[1, 2, 3, 5]);
-        let rows = Share { of, rest: self.rng.random_range(0..of) };
+        let modulus = self.pick(&[1, 2, 3, 5]);
+        let rows = RowSubset { modulus, remainder: self.rng.random_range(0..modulus) };
         match self.rng.random_range(0..40) {
-            0..=8 => What::Insert(self.of(&[1, 3, 30])),
+            0..=8 => Operation::Insert(self.pick(&[1, 3, 30])),
             9..=20 => {
-                What::Update { rows, one: self.is(0.5).then(|| self.rng.random()), salt: self.rng.random_range(1..9) }
+                Operation::Update { rows, one: self.happens(0.5).then(|| self.rng.random()), salt: self.rng.random_range(1..9) }
             }
-            21..=23 => What::Move { rows, by: 0 },
-            24..=28 => What::Delete(rows),
-            29 => What::Truncate,
-            30..=31 => What::AddColumn(self.column(table, false)),
-            32 if !columns.is_empty() => What::DropColumn(self.of(&columns)),
-            33 if !columns.is_empty() => What::RenameColumn(self.of(&columns), self.name("r")),
-            34 => What::RenameTable(self.name("renamed")),
-            35 if !columns.is_empty() => What::Retype(self.of(&columns), "text"),
-            36..=37 => What::AlterType(self.of(OF_TYPES)),
-            38..=39 => What::Alter(self.of(OF_TABLES)),
-            _ => What::Insert(2),
+            21..=23 => Operation::Move { rows, by: 0 },
+            24..=28 => Operation::Delete(rows),
+            29 => Operation::Truncate,
+            30..=31 => Operation::AddColumn(self.column(table, false)),
+            32 if !columns.is_empty() => Operation::DropColumn(self.pick(&columns)),
+            33 if !columns.is_empty() => Operation::RenameColumn(self.pick(&columns), self.name("r")),
+            34 => Operation::RenameTable(self.name("renamed")),
+            35 if !columns.is_empty() => Operation::Retype(self.pick(&columns), "text"),
+            36..=37 => Operation::AlterType(self.pick(TYPE_CHANGES)),
+            38..=39 => Operation::Alter(self.pick(TABLE_CHANGES)),
+            _ => Operation::Insert(2),
         }
     }
 }

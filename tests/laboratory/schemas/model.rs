@@ -1,50 +1,49 @@
-//! A case is a list of pieces. Each means something whichever others are there, so any part of a case is a case, too: that is how
-//! one is made smaller.
+//! A case is a list of elements. Each element is valid whichever others are present, so any subset of a case is also a case. Shrinking relies on this.
 
 use super::types::Type;
 
-/// What changes and columns name a table or a column by, whatever it is called now.
+/// A stable identifier of a table or a column, which survives renames.
 pub type Id = u32;
 
-/// A part of a case.
+/// An element of a case.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Piece {
-    /// How the databases are made.
+pub enum Element {
+    /// The options with which the databases are created.
     Database {
         source: &'static str,
         replica: &'static str,
     },
-    /// `SET …` of a database, for all of its sessions.
+    /// A database-level `SET …`, for all of its sessions.
     Setting {
-        end: End,
+        end: Side,
         setting: &'static str,
     },
-    /// What CREATE PUBLICATION says last.
+    /// The trailing clause of CREATE PUBLICATION.
     Publication(&'static str),
     Table(Table),
     Column(Column),
-    /// A statement about a table, which is `%`.
+    /// A statement about a table, whose name replaces `%`.
     Extra {
         table: Id,
-        end: End,
+        end: Side,
         sql: &'static str,
     },
     Change(Change),
-    /// Nothing changes before the copy is done.
+    /// Wait for the copy to finish before making any change.
     Copied,
     /// The daemons are killed and started again.
     Restart,
 }
 
-/// Where something is done.
+/// The side on which a statement runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum Side {
     Source,
     Replica,
     Both,
 }
 
-/// A table. Its first column holds its rows' numbers.
+/// A table. Its first column contains the row number.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Table {
     pub id: Id,
@@ -54,65 +53,64 @@ pub struct Table {
     pub number_type: &'static str,
     pub form: Form,
     pub identity: Identity,
-    /// Rows before it is copied.
+    /// The number of rows before the copy.
     pub rows: u32,
 }
 
-/// What a table is to others.
+/// A table's place in a partitioning or inheritance hierarchy.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Form {
     Plain,
-    /// By its number: RANGE, LIST or HASH. Its keys may be its partitions' alone, and these may have been tables before, with
-    /// their columns in another order.
+    /// Partitioned by the row number: RANGE, LIST or HASH. The keys may exist only on the partitions, and the partitions may be attached tables whose columns are in a different order.
     Partitioned {
         by: &'static str,
         own_keys: bool,
         attached: bool,
     },
-    /// It inherits from this one.
+    /// Inherits from this table.
     Child(Id),
 }
 
-/// What tells its rows apart.
+/// How a table's rows are identified.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Identity {
-    /// A primary key of the key columns, and of the number where it says so.
+    /// A primary key on the key columns, and on the row number if `number` is set.
     Key { number: bool },
-    /// A unique index with the number, named as the replica identity.
+    /// A unique index on the row number, used as the replica identity.
     Index,
-    /// A key, and whole old rows nevertheless.
+    /// A primary key, and REPLICA IDENTITY FULL as well.
     KeyAndFull,
-    /// No key, whole old rows.
+    /// No key, and REPLICA IDENTITY FULL.
     Full,
-    /// No key: rows are only added.
+    /// No key: rows are only inserted.
     Nothing,
 }
 
-/// A column beside the number.
+/// A column other than the row number.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Column {
     pub table: Id,
     pub id: Id,
     pub name: String,
-    pub of: &'static Type,
+    pub ty: &'static Type,
     /// Whether it is in the key.
     pub key: bool,
-    /// Whether every fourth row has none.
+    /// Whether it is NULL in every fourth row.
     pub nulls: bool,
-    /// Whether it is generated from the number, and so is not sent.
+    /// Whether it is generated from the row number, and therefore not sent.
     pub generated: bool,
-    /// What stands behind its type.
-    pub more: &'static str,
+    /// The clauses that follow its type.
+    pub options: &'static str,
 }
 
-/// A change that comes through the stream.
+/// A change that is replicated through the stream.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Change {
-    /// Changes that follow each other with the same one are a transaction.
+    /// Consecutive changes with the same number form one transaction.
     pub transaction: u32,
     pub end: Ending,
     pub table: Id,
-    pub what: What,
+    pub op: Operation,
 }
 
 /// How a transaction ends.
@@ -123,44 +121,44 @@ pub enum Ending {
     Rollback,
 }
 
-/// Some of the rows: those whose number leaves this rest.
+/// The rows whose number has this remainder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Share {
-    pub of: u32,
-    pub rest: u32,
+pub struct RowSubset {
+    pub modulus: u32,
+    pub remainder: u32,
 }
 
-/// What is done to a table.
+/// An operation on a table.
 #[derive(Clone, Debug, PartialEq)]
-pub enum What {
+pub enum Operation {
     Insert(u32),
-    /// All columns outside of the key, or the one of these that this number picks.
+    /// Updates all non-key columns, or the one that `one` selects.
     Update {
-        rows: Share,
+        rows: RowSubset,
         one: Option<u32>,
         salt: u32,
     },
-    /// The number changes, and with it the key columns.
+    /// Changes the row number, and with it the key columns.
     Move {
-        rows: Share,
+        rows: RowSubset,
         by: u32,
     },
-    Delete(Share),
+    Delete(RowSubset),
     Truncate,
     AddColumn(Column),
     DropColumn(Id),
     RenameColumn(Id, String),
     RenameTable(String),
-    /// To a type that holds the same.
+    /// Changes a column to a type that can hold the same values.
     Retype(Id, &'static str),
-    /// A statement about the types, which all columns of them feel.
+    /// Alters a type, which affects all columns of that type.
     AlterType(&'static str),
     /// A statement about the table, `%`, that changes no row.
     Alter(&'static str),
 }
 
-impl Piece {
-    /// The table that it is, or is about.
+impl Element {
+    /// Returns the table that the element defines or refers to.
     pub fn table(&self) -> Option<Id> {
         match self {
             Self::Table(table) => Some(table.id),

@@ -1,73 +1,73 @@
-//! Makes a case that fails smaller, by trying it again with less.
+//! Shrinks a failing case by running it again with fewer elements.
 
-use super::model::{Ending, Form, Id, Identity, Piece};
+use super::model::{Ending, Form, Id, Identity, Element};
 use futures::future::BoxFuture;
 use std::collections::BTreeSet;
 
 /// Whether a case fails.
-pub type Fails<'a> = dyn Fn(Vec<Piece>) -> BoxFuture<'a, bool> + Send + Sync + 'a;
+pub type Fails<'a> = dyn Fn(Vec<Element>) -> BoxFuture<'a, bool> + Send + Sync + 'a;
 
-/// The smallest case found that still fails, after so many tries at most.
-pub async fn shrink(pieces: Vec<Piece>, mut tries: u32, fails: &Fails<'_>) -> Vec<Piece> {
-    let mut smallest = pieces;
-    // Most failures are one table's.
-    let tables: BTreeSet<Id> = smallest.iter().filter_map(Piece::table).collect();
+/// Returns the smallest case found that still fails, within `tries` runs.
+pub async fn shrink(elements: Vec<Element>, mut tries: u32, fails: &Fails<'_>) -> Vec<Element> {
+    let mut smallest = elements;
+    // Most failures involve a single table.
+    let tables: BTreeSet<Id> = smallest.iter().filter_map(Element::table).collect();
     for table in tables {
-        let less: Vec<Piece> = smallest.iter().filter(|piece| piece.table() != Some(table)).cloned().collect();
+        let candidate: Vec<Element> = smallest.iter().filter(|element| element.table() != Some(table)).cloned().collect();
         tries = tries.saturating_sub(1);
-        if fails(less.clone()).await {
-            smallest = less;
+        if fails(candidate.clone()).await {
+            smallest = candidate;
         }
     }
-    let mut part = smallest.len().div_ceil(2);
+    let mut chunk_len = smallest.len().div_ceil(2);
     loop {
         let mut from = 0;
         let mut smaller = false;
         while from < smallest.len() {
-            let to = (from + part).min(smallest.len());
-            let less = [&smallest[..from], &smallest[to..]].concat();
+            let to = (from + chunk_len).min(smallest.len());
+            let candidate = [&smallest[..from], &smallest[to..]].concat();
             if tries == 0 {
                 return smallest;
             }
             tries -= 1;
-            if fails(less.clone()).await {
-                (smallest, smaller) = (less, true);
+            if fails(candidate.clone()).await {
+                (smallest, smaller) = (candidate, true);
             } else {
                 from = to;
             }
         }
-        if part > 1 {
-            part = part.div_ceil(2);
+        if chunk_len > 1 {
+            chunk_len = chunk_len.div_ceil(2);
         } else if !smaller {
             break;
         }
     }
     for at in 0..smallest.len() {
-        for piece in simpler(&smallest[at]) {
+        for element in simpler(&smallest[at]) {
             if tries == 0 {
                 return smallest;
             }
             tries -= 1;
-            let mut less = smallest.clone();
-            less[at] = piece;
-            if fails(less.clone()).await {
-                smallest = less;
+            let mut candidate = smallest.clone();
+            candidate[at] = element;
+            if fails(candidate.clone()).await {
+                smallest = candidate;
             }
         }
     }
     smallest
 }
 
-/// The same with one thing as people usually have it.
-fn simpler(piece: &Piece) -> Vec<Piece> {
+/// Returns variants of an element that each have one property reset to its usual value.
+fn simpler(element: &Element) -> Vec<Element> {
     let mut found = Vec::new();
-    match piece {
-        Piece::Table(table) => {
+    match element {
+        Element::Table(table) => {
             let mut offer = |change: fn(&mut super::model::Table)| {
                 let mut simpler = table.clone();
                 change(&mut simpler);
                 if simpler != *table {
-                    found.push(Piece::Table(simpler));
+                    found.push(Element::Table(simpler));
                 }
             };
             offer(|table| table.form = Form::Plain);
@@ -78,22 +78,22 @@ fn simpler(piece: &Piece) -> Vec<Piece> {
             offer(|table| table.rows = 1);
             offer(|table| table.rows = 0);
         }
-        Piece::Column(column) => {
+        Element::Column(column) => {
             let mut offer = |change: fn(&mut super::model::Column)| {
                 let mut simpler = column.clone();
                 change(&mut simpler);
                 if simpler != *column {
-                    found.push(Piece::Column(simpler));
+                    found.push(Element::Column(simpler));
                 }
             };
-            offer(|column| column.of = super::types::plain_text());
+            offer(|column| column.ty = super::types::plain_text());
             offer(|column| column.name = format!("c{}", column.id));
-            offer(|column| column.more = "");
+            offer(|column| column.options = "");
             offer(|column| column.nulls = false);
             offer(|column| column.key = false);
         }
-        Piece::Change(change) if change.end != Ending::Commit => {
-            found.push(Piece::Change(super::model::Change { end: Ending::Commit, ..change.clone() }));
+        Element::Change(change) if change.end != Ending::Commit => {
+            found.push(Element::Change(super::model::Change { end: Ending::Commit, ..change.clone() }));
         }
         _ => {}
     }

@@ -1,26 +1,26 @@
-//! The types that columns are given, with a value of each for every number.
+//! The column types, each with an expression that derives a value from a row number.
 
-/// A type of columns.
+/// A column type.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Type {
-    /// As CREATE TABLE names it.
+    /// The name in CREATE TABLE.
     pub name: &'static str,
-    /// What creates it, in this order; each of these runs once in a database.
+    /// The statements that create it, in order. Each runs once per database.
     pub needs: &'static [&'static str],
-    /// An expression for the value of the number `$`; it holds no apostrophe of a kind that settings change.
+    /// An expression for the value in row number `$`. It contains no string literal whose meaning depends on a setting.
     pub value: &'static str,
-    /// Whether different numbers have different values, which an index can tell apart.
+    /// Whether different row numbers give different values that an index can distinguish.
     pub key: bool,
 }
 
 impl Type {
-    /// Whether a generated column may have its value, which is always the same then.
-    pub fn fixed(&self) -> bool {
+    /// Whether the value expression is immutable, so that a generated column may use it.
+    pub fn is_immutable(&self) -> bool {
         ["int8", "varchar(40)", "uuid", "numeric", "bytea", "float8", "int4[]", "int4range"].contains(&self.name)
     }
 }
 
-/// Where types stand that people make: no role's search path leads there.
+/// Creates the schema of the user-defined types, which is in no role's search path.
 pub const SCHEMA: &str = "CREATE SCHEMA kinds";
 const MOOD: &str = "CREATE TYPE kinds.mood AS ENUM ('good', 'so so', 'bad')";
 const PLACE: &str = "CREATE TYPE kinds.place AS (street text, no int)";
@@ -36,11 +36,11 @@ const fn key(name: &'static str, value: &'static str) -> Type {
     Type { name, needs: &[], value, key: true }
 }
 
-const fn made(name: &'static str, needs: &'static [&'static str], value: &'static str, key: bool) -> Type {
+const fn custom(name: &'static str, needs: &'static [&'static str], value: &'static str, key: bool) -> Type {
     Type { name, needs, value, key }
 }
 
-/// All of them.
+/// All column types.
 pub const TYPES: &[Type] = &[
     key("int8", "($)::int8 * 9007199254740993"),
     key("text", "'v' || ($)"),
@@ -92,48 +92,48 @@ pub const TYPES: &[Type] = &[
     plain("int4multirange", "int4multirange(int4range(1, 3), int4range(10, 11 + abs($)::int))"),
     plain("regclass", "'pg_class'::regclass"),
     plain("pg_lsn", "('0/' || ($))::pg_lsn"),
-    made("kinds.mood", &[MOOD], "(enum_range(NULL::kinds.mood))[1 + abs($)::int % 3]", false),
-    made("kinds.mood[]", &[MOOD], "ARRAY[(enum_range(NULL::kinds.mood))[1 + abs($)::int % 3], NULL]", false),
-    made(
+    custom("kinds.mood", &[MOOD], "(enum_range(NULL::kinds.mood))[1 + abs($)::int % 3]", false),
+    custom("kinds.mood[]", &[MOOD], "ARRAY[(enum_range(NULL::kinds.mood))[1 + abs($)::int % 3], NULL]", false),
+    custom(
         "kinds.place",
         &[PLACE],
         "json_populate_record(NULL::kinds.place, json_build_object('no', ($), 'street', 'a b'))",
         true,
     ),
-    made(
+    custom(
         "kinds.place[]",
         &[PLACE],
         "ARRAY[json_populate_record(NULL::kinds.place, json_build_object('no', ($)))]",
         false,
     ),
-    made(
+    custom(
         "kinds.house",
         &[MOOD, PLACE, "CREATE TYPE kinds.house AS (at kinds.place, mood kinds.mood, price money)"],
         "ROW(ROW('x', ($)), 'bad', (($)::numeric + 0.5)::money)::kinds.house",
         false,
     ),
-    made(
+    custom(
         "kinds.share",
         &["CREATE DOMAIN kinds.share AS numeric(12, 4) DEFAULT 0.5 CHECK (VALUE > -1000000)"],
         "($) / 8.0",
         true,
     ),
-    made("kinds.mail", &["CREATE DOMAIN kinds.mail AS text NOT NULL CHECK (VALUE LIKE '%@%')"], "($) || '@x'", true),
-    made("kinds.amount", &["CREATE DOMAIN kinds.amount AS money"], "(($)::numeric + 7.25)::money", true),
-    made(
+    custom("kinds.mail", &["CREATE DOMAIN kinds.mail AS text NOT NULL CHECK (VALUE LIKE '%@%')"], "($) || '@x'", true),
+    custom("kinds.amount", &["CREATE DOMAIN kinds.amount AS money"], "(($)::numeric + 7.25)::money", true),
+    custom(
         "kinds.feeling",
         &[MOOD, "CREATE DOMAIN kinds.feeling AS kinds.mood"],
         "(enum_range(NULL::kinds.mood))[1 + abs($)::int % 3]",
         false,
     ),
-    made("kinds.codes", &["CREATE DOMAIN kinds.codes AS text[]"], "ARRAY[($)::text, 'b c']", true),
-    made("kinds.span", &["CREATE TYPE kinds.span AS RANGE (subtype = float8)"], "kinds.span(($), ($) + 0.5)", true),
-    made("kinds.hstore", &[HSTORE], "kinds.hstore('k', ($)::text)", false),
-    made("kinds.ltree", &[LTREE], "('top.n' || ($))::kinds.ltree", true),
-    made("kinds.citext", &[CITEXT], "('Name' || ($))::kinds.citext", true),
+    custom("kinds.codes", &["CREATE DOMAIN kinds.codes AS text[]"], "ARRAY[($)::text, 'b c']", true),
+    custom("kinds.span", &["CREATE TYPE kinds.span AS RANGE (subtype = float8)"], "kinds.span(($), ($) + 0.5)", true),
+    custom("kinds.hstore", &[HSTORE], "kinds.hstore('k', ($)::text)", false),
+    custom("kinds.ltree", &[LTREE], "('top.n' || ($))::kinds.ltree", true),
+    custom("kinds.citext", &[CITEXT], "('Name' || ($))::kinds.citext", true),
 ];
 
-/// The one that says least.
+/// Returns the simplest type.
 pub fn plain_text() -> &'static Type {
     &TYPES[1]
 }

@@ -1,7 +1,7 @@
-//! The addresses at which a transaction leader may be, and which of them leads.
+//! The candidate addresses of the transaction leader, and which of them currently leads.
 
 use crate::access::{Address, BadAddress};
-use crate::limits::{GRPC_MESSAGE_BYTES_MAX, HEARTBEAT_EVERY, LEADER_SOUGHT_AFTER, LOG_LOST_AFTER};
+use crate::limits::{GRPC_MESSAGE_BYTES_MAX, HEARTBEAT_EVERY, LEADER_LOOKUP_AFTER, LOG_LOST_AFTER};
 use crate::proto::transaction::GetTransactionRecordRequest;
 use crate::proto::transaction::transaction_service_client::TransactionServiceClient;
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -24,8 +24,8 @@ impl LeaderAddress {
         Ok(Self { client, url: server.to_string() })
     }
 
-    /// Asks until the answer is a leader's. A standby says that it is unavailable.
-    async fn leads(&self) {
+    /// Polls this address until a leader responds. A standby responds that it is unavailable.
+    async fn wait_until_leader(&self) {
         loop {
             match self.client.clone().get_transaction_record(GetTransactionRecordRequest::default()).await {
                 Err(status) if status.code() != Code::NotFound => sleep(HEARTBEAT_EVERY).await,
@@ -35,7 +35,7 @@ impl LeaderAddress {
     }
 }
 
-/// At least one.
+/// A non-empty list of addresses.
 #[derive(Debug)]
 pub(super) struct LeaderAddresses {
     all: Vec<LeaderAddress>,
@@ -48,34 +48,34 @@ impl LeaderAddresses {
         Ok(Self { all, current: AtomicUsize::new(0) })
     }
 
-    /// Where calls go.
+    /// Returns the address that calls are sent to.
     pub(super) fn current(&self) -> &LeaderAddress {
         &self.all[self.current.load(Ordering::Relaxed)]
     }
 
-    /// Beside a call: ends if that takes long and another one leads. A frozen leader lets no call fail.
-    pub(super) async fn replaced(&self, called: &LeaderAddress) {
-        sleep(LEADER_SOUGHT_AFTER).await;
-        self.seek(|address| address.url != called.url).await;
+    /// Runs concurrently with a call, and returns if the call is slow and another address leads. This is needed because calls to a frozen leader hang instead of failing.
+    pub(super) async fn wait_until_replaced(&self, called: &LeaderAddress) {
+        sleep(LEADER_LOOKUP_AFTER).await;
+        self.find_leader(|address| address.url != called.url).await;
     }
 
-    /// After a call that failed: waits a moment for a successor, so that the caller's next attempt finds it.
-    pub(super) async fn failed(&self) {
+    /// Waits briefly for a successor after a failed call, so that the caller's next attempt reaches it.
+    pub(super) async fn wait_for_successor(&self) {
         if self.all.len() > 1 {
-            timeout(LOG_LOST_AFTER, self.seek(|_| true)).await.ok();
+            timeout(LOG_LOST_AFTER, self.find_leader(|_| true)).await.ok();
         }
     }
 
-    /// Waits until one of these leads, and sends calls there.
-    async fn seek(&self, among: impl Fn(&LeaderAddress) -> bool) {
-        let mut asked = FuturesUnordered::new();
-        for (index, address) in self.all.iter().enumerate().filter(|(_, address)| among(address)) {
-            asked.push(async move {
-                address.leads().await;
+    /// Waits until one of the matching addresses leads, and makes it the current one.
+    async fn find_leader(&self, is_candidate: impl Fn(&LeaderAddress) -> bool) {
+        let mut probes = FuturesUnordered::new();
+        for (index, address) in self.all.iter().enumerate().filter(|(_, address)| is_candidate(address)) {
+            probes.push(async move {
+                address.wait_until_leader().await;
                 index
             });
         }
-        match asked.next().await {
+        match probes.next().await {
             Some(index) => self.current.store(index, Ordering::Relaxed),
             None => std::future::pending().await,
         }

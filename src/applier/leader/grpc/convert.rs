@@ -1,8 +1,8 @@
-//! Messages of `transaction.proto` to and from the contract's types.
+//! Conversions between the messages of `transaction.proto` and the types of the transaction leader's trait.
 
 use super::super::contract::{Directives, Reported, StreamOpened, StreamState};
 use crate::coordinator::{
-    CommitOrder, FORMAT_VERSION, MappedTablet, PublishedColumn, PublishedTable, TabletMap, Terms,
+    CommitOrder, FORMAT_VERSION, MappedTablet, PublishedColumn, PublishedTable, TabletMap, StreamTerms,
 };
 use crate::proto::problem::received;
 use crate::proto::transaction as pb;
@@ -14,19 +14,19 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// A report or a notice as the log keeps what they say: their format's version is the entries'.
+/// Encodes a report or a notice with the transaction log's codec and format version.
 pub fn encoded(value: &impl Serialize) -> Result<Bytes, codec::CodecError> {
     codec::encode(FORMAT_VERSION, value).map(Bytes::from)
 }
 
-/// Reads back what stands in a field.
+/// Decodes such a value from a message field.
 pub fn decoded<T: DeserializeOwned>(field: &'static str, bytes: &[u8]) -> Result<T, Malformed> {
-    codec::decode(FORMAT_VERSION, bytes).map_err(|fault| Malformed::new(field, fault.to_string()))
+    codec::decode(FORMAT_VERSION, bytes).map_err(|error| Malformed::new(field, error.to_string()))
 }
 
-/// An older leader sends none.
-fn terms_from(bytes: &[u8]) -> Result<Terms, Malformed> {
-    if bytes.is_empty() { Ok(Terms::default()) } else { decoded("terms", bytes) }
+/// Decodes the terms. An older leader sends none.
+fn terms_from(bytes: &[u8]) -> Result<StreamTerms, Malformed> {
+    if bytes.is_empty() { Ok(StreamTerms::default()) } else { decoded("terms", bytes) }
 }
 
 impl From<PublishedColumn> for pb::PublishedColumn {
@@ -97,9 +97,9 @@ impl TryFrom<pb::StreamState> for StreamState {
 }
 
 impl From<Directives> for pb::StreamStateResponse {
-    fn from(wanted: Directives) -> Self {
-        let check_running = wanted.check_running.iter().map(Into::into).collect();
-        Self { pause_for: wanted.pause_for, check_running, terms: encoded(&wanted.terms).unwrap_or_default() }
+    fn from(directives: Directives) -> Self {
+        let check_running = directives.check_running.iter().map(Into::into).collect();
+        Self { pause_for: directives.pause_for, check_running, terms: encoded(&directives.terms).unwrap_or_default() }
     }
 }
 
@@ -129,7 +129,7 @@ impl TryFrom<pb::ReportResponse> for Reported {
     }
 }
 
-fn release_to(commit_order: CommitOrder) -> pb::Release {
+fn commit_order_to_pb(commit_order: CommitOrder) -> pb::Release {
     match commit_order {
         CommitOrder::CommonClock => pb::Release::CommonClock,
         CommitOrder::Ordered => pb::Release::Ordered,
@@ -137,7 +137,7 @@ fn release_to(commit_order: CommitOrder) -> pb::Release {
     }
 }
 
-fn release_from(release: i32) -> Result<CommitOrder, Malformed> {
+fn commit_order_from_pb(release: i32) -> Result<CommitOrder, Malformed> {
     match pb::Release::try_from(release) {
         Ok(pb::Release::CommonClock) => Ok(CommitOrder::CommonClock),
         Ok(pb::Release::Ordered) => Ok(CommitOrder::Ordered),
@@ -213,8 +213,8 @@ impl From<StreamOpened> for pb::OpenStreamResponse {
                 .into_iter()
                 .map(|(name, stream)| pb::NamedStream { name, stream: stream.0 })
                 .collect(),
-            release: release_to(opened.commit_order).into(),
-            slot_stands: opened.slot_stands,
+            release: commit_order_to_pb(opened.commit_order).into(),
+            slot_stands: opened.slot_exists,
             resume: Some(resume),
             stored: opened.stored.into_iter().map(stored).collect(),
         }
@@ -239,8 +239,8 @@ impl TryFrom<pb::OpenStreamResponse> for StreamOpened {
                 .transpose()?,
             ..Resume::default()
         };
-        let stored = |mark: pb::StoredMark| -> Result<(ReplicaTabletId, OpId), Malformed> {
-            Ok((ReplicaTabletId(mark.tablet), op_id("stored.stored", mark.stored)?))
+        let stored = |watermark: pb::StoredMark| -> Result<(ReplicaTabletId, OpId), Malformed> {
+            Ok((ReplicaTabletId(watermark.tablet), op_id("stored.stored", watermark.stored)?))
         };
         Ok(Self {
             stream,
@@ -249,8 +249,8 @@ impl TryFrom<pb::OpenStreamResponse> for StreamOpened {
             log_id: response.log_id,
             map: required("map", response.map)?.into(),
             streams: response.streams.into_iter().map(|named| (named.name, SourceTabletId(named.stream))).collect(),
-            commit_order: release_from(response.release)?,
-            slot_stands: response.slot_stands,
+            commit_order: commit_order_from_pb(response.release)?,
+            slot_exists: response.slot_stands,
             resume,
             stored: response.stored.into_iter().map(stored).collect::<Result<_, _>>()?,
         })

@@ -1,4 +1,4 @@
-//! [`LeaderError`] as a status and back: the error itself travels in the status' binary details.
+//! Converts [`LeaderError`] to a gRPC status and back. The error itself is carried in the status's binary details.
 
 use super::super::contract::LeaderError;
 use crate::proto::transaction as pb;
@@ -8,7 +8,7 @@ use crate::proto::wire::Malformed;
 use prost::Message;
 use tonic::{Code, Status};
 
-/// The status that carries this error. Its code serves those who do not know the details.
+/// Returns the status that carries this error. Its code is for clients that do not decode the details.
 pub fn to_status(error: LeaderError) -> Status {
     let code = match &error {
         LeaderError::OutOfOrder { .. } => Code::FailedPrecondition,
@@ -22,20 +22,20 @@ pub fn to_status(error: LeaderError) -> Status {
         LeaderError::OutOfOrder { held, follows } => {
             Error::OutOfOrder(pb::OutOfOrder { held: Some(held.into()), follows: Some(follows.into()) })
         }
-        LeaderError::Fenced(why) => Error::Fenced(why),
-        LeaderError::Stop(why) => Error::Stop(why.to_string()),
-        LeaderError::Refused(why) => Error::Refused(why.to_string()),
-        LeaderError::Unavailable(why) => Error::Unavailable(why),
+        LeaderError::Fenced(cause) => Error::Fenced(cause),
+        LeaderError::Stop(cause) => Error::Stop(cause.to_string()),
+        LeaderError::Refused(cause) => Error::Refused(cause.to_string()),
+        LeaderError::Unavailable(cause) => Error::Unavailable(cause),
     };
     Status::with_details(code, text, pb::LeaderError { error: Some(error) }.encode_to_vec().into())
 }
 
-/// The status of a request that does not say what it must.
-pub fn malformed(fault: Malformed) -> Status {
-    to_status(LeaderError::Stop(fault.to_string().into()))
+/// Returns the status for a malformed request.
+pub fn malformed(error: Malformed) -> Status {
+    to_status(LeaderError::Stop(error.to_string().into()))
 }
 
-/// The error that a status carries. One without the details is no leader's answer.
+/// Returns the error that a status carries. A status without details did not come from a leader.
 pub fn from_status(status: &Status) -> LeaderError {
     let details = pb::LeaderError::decode(status.details()).unwrap_or_default();
     let typed = || -> Option<LeaderError> {
@@ -43,10 +43,10 @@ pub fn from_status(status: &Status) -> LeaderError {
             Error::OutOfOrder(error) => {
                 LeaderError::OutOfOrder { held: error.held?.into(), follows: error.follows?.into() }
             }
-            Error::Fenced(why) => LeaderError::Fenced(why),
-            Error::Stop(why) => LeaderError::Stop(why.into()),
-            Error::Refused(why) => LeaderError::Refused(why.into()),
-            Error::Unavailable(why) => LeaderError::Unavailable(why),
+            Error::Fenced(cause) => LeaderError::Fenced(cause),
+            Error::Stop(cause) => LeaderError::Stop(cause.into()),
+            Error::Refused(cause) => LeaderError::Refused(cause.into()),
+            Error::Unavailable(cause) => LeaderError::Unavailable(cause),
         })
     };
     typed().unwrap_or_else(|| LeaderError::Unavailable(describe(status)))

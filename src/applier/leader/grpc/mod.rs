@@ -1,5 +1,4 @@
-//! The transaction leader over gRPC: the service that serves a [`TransactionLeader`](super::TransactionLeader),
-//! and the client that is one, for pullers in processes of their own.
+//! The transaction leader over gRPC, for pullers in separate processes: the service that serves a [`TransactionLeader`](super::TransactionLeader), and the client that implements one.
 
 mod addresses;
 mod client;

@@ -1,7 +1,6 @@
-//! The order of reports that arrive over the network.
+//! Restores the order of reports that arrive over the network.
 //!
-//! Several reports of a stream may be on their way, and each call is a task of its own at the server: they may overtake
-//! each other there. A report says which position it follows, so it waits here until the one before it was handed in.
+//! Several reports of a stream may be in flight, and the server handles each call in a separate task, so they can overtake each other. Each report names the position that it follows, and waits here until its predecessor has been submitted.
 
 use super::super::contract::{LeaderError, Reported, TransactionLeader};
 use crate::coordinator::Report;
@@ -13,63 +12,59 @@ use std::task::Poll;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// For each stream that was opened here: its puller, and the position up to which reports were handed in.
+/// For each stream that was opened here: its puller's epoch, and the position up to which reports have been submitted.
 #[derive(Default)]
 pub struct ReportOrder(Mutex<BTreeMap<SourceTabletId, (Epoch, watch::Sender<OpId>)>>);
 
 impl ReportOrder {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<SourceTabletId, (Epoch, watch::Sender<OpId>)>> {
-        // Nothing that holds the lock can leave the map half changed.
+        // No code that holds the lock can leave the map partially updated.
         self.0.lock()
     }
 
-    /// A puller opened the stream: its first report follows `after`.
+    /// Records that a puller opened the stream. Its first report follows `after`.
     pub fn opened(&self, stream: SourceTabletId, puller: Epoch, after: OpId) {
         let mut streams = self.lock();
-        if streams.get(&stream).is_none_or(|(held, _)| *held < puller) {
+        if streams.get(&stream).is_none_or(|(current, _)| *current < puller) {
             streams.insert(stream, (puller, watch::Sender::new(after)));
         }
     }
 
-    /// Hands a report in when its turn has come; answers what the leader answers.
-    ///
-    /// # Errors
-    /// The leader's.
-    pub async fn hand_in(&self, leader: &dyn TransactionLeader, report: Report) -> Result<Reported, LeaderError> {
-        self.turn(&report).await;
+    /// Submits a report after its predecessor, and returns the leader's response.
+    pub async fn submit(&self, leader: &dyn TransactionLeader, report: Report) -> Result<Reported, LeaderError> {
+        self.wait_for_predecessor(&report).await;
         let (stream, puller, upto) = (report.stream, report.puller, report.upto);
         let mut call = leader.report(report);
-        // The first poll hands the report in; only then may the one behind it follow.
+        // The first poll submits the report. Only then may the next one follow.
         let first = futures::poll!(call.as_mut());
-        self.handed_in(stream, puller, upto);
+        self.record_submitted(stream, puller, upto);
         match first {
             Poll::Ready(result) => result,
             Poll::Pending => call.await,
         }
     }
 
-    /// Returns when this report's turn has come, or when it is plain that the one before it is lost: the leader then
-    /// answers that the report is out of order. One of another puller has no turn to wait for.
-    async fn turn(&self, report: &Report) {
-        let handed_in = self
+    /// Waits until the report's predecessor has been submitted, or counts as lost, in which case the leader rejects the report as out of order. A report from another puller does not wait.
+    async fn wait_for_predecessor(&self, report: &Report) {
+        let submitted = self
             .lock()
             .get(&report.stream)
             .filter(|(puller, _)| *puller == report.puller)
-            .map(|held| held.1.subscribe());
-        if let Some(mut handed_in) = handed_in {
-            let turn = handed_in.wait_for(|position| *position >= report.follows);
-            let _ = tokio::time::timeout(Duration::from_millis(REPORT_ORDER_MS), turn).await;
+            .map(|entry| entry.1.subscribe());
+        if let Some(mut submitted) = submitted {
+            let predecessor = submitted.wait_for(|position| *position >= report.follows);
+            let _ = tokio::time::timeout(Duration::from_millis(REPORT_ORDER_MS), predecessor).await;
         }
     }
 
-    /// A puller's report up to this position was handed in.
-    fn handed_in(&self, stream: SourceTabletId, puller: Epoch, upto: OpId) {
-        if let Some((_, position)) = self.lock().get(&stream).filter(|(held, _)| *held == puller) {
-            // One that came twice, or too late, does not put back the turn of those behind it.
-            position.send_if_modified(|held| {
-                let rises = upto > *held;
-                *held = upto.max(*held);
-                rises
+    /// Records that a puller's report up to this position was submitted.
+    fn record_submitted(&self, stream: SourceTabletId, puller: Epoch, upto: OpId) {
+        if let Some((_, position)) = self.lock().get(&stream).filter(|(current, _)| *current == puller) {
+            // A duplicate or late report must not move the position back.
+            position.send_if_modified(|current| {
+                let advances = upto > *current;
+                *current = upto.max(*current);
+                advances
             });
         }
     }

@@ -1,4 +1,4 @@
-//! The service.
+//! The transaction leader's gRPC service.
 
 use super::super::contract::{
     CopyFinished, CreatedSlot, LeaderError, LeftOut, OpenStreamRequest, PullerId, TransactionLeader,
@@ -6,7 +6,7 @@ use super::super::contract::{
 use super::convert::{decoded, encoded};
 use super::error::{malformed, to_status};
 use super::order::ReportOrder;
-use crate::coordinator::{PublishedColumn, PublishedTable, Spoken};
+use crate::coordinator::{PublishedColumn, PublishedTable, RelationInfo};
 use crate::limits::GRPC_MESSAGE_BYTES_MAX;
 use crate::proto::tablet::TableSchema;
 use crate::proto::transaction as pb;
@@ -17,16 +17,16 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
-/// A process' transaction leader; `None` while it stands by.
+/// A process's transaction leader; `None` while the process is a standby.
 pub type CurrentLeader = watch::Receiver<Option<Arc<dyn TransactionLeader>>>;
 
-/// A service of this leader.
+/// Creates the service for this leader.
 #[must_use]
 pub fn transaction_service(leader: Arc<dyn TransactionLeader>) -> TransactionServiceServer<impl TransactionService> {
     current_leader_service(watch::channel(Some(leader)).1)
 }
 
-/// A service of a process that leads at times.
+/// Creates the service for a process that alternates between leader and standby.
 #[must_use]
 pub fn current_leader_service(leader: CurrentLeader) -> TransactionServiceServer<impl TransactionService> {
     TransactionServiceServer::new(Service { leader, order: ReportOrder::default() })
@@ -46,8 +46,8 @@ impl Service {
     }
 }
 
-/// What the leader answered as what the wire carries.
-fn answer<T, U: From<T>>(result: Result<T, LeaderError>) -> Result<Response<U>, Status> {
+/// Converts the leader's result to a gRPC response.
+fn respond<T, U: From<T>>(result: Result<T, LeaderError>) -> Result<Response<U>, Status> {
     result.map(|value| Response::new(value.into())).map_err(to_status)
 }
 
@@ -55,7 +55,7 @@ fn puller(stream: u32, epoch: u64) -> PullerId {
     PullerId { stream: SourceTabletId(stream), epoch: Epoch(epoch) }
 }
 
-fn described(tables: Vec<pb::PublishedTable>) -> Result<Vec<PublishedTable>, Status> {
+fn published_tables(tables: Vec<pb::PublishedTable>) -> Result<Vec<PublishedTable>, Status> {
     tables.into_iter().map(|table| table.try_into().map_err(malformed)).collect()
 }
 
@@ -66,19 +66,19 @@ impl TransactionService for Service {
         request: Request<pb::OpenStreamRequest>,
     ) -> Result<Response<pb::OpenStreamResponse>, Status> {
         let pb::OpenStreamRequest { name, puller, held, found, unknown } = request.into_inner();
-        let taker = OpenStreamRequest {
+        let open_request = OpenStreamRequest {
             puller,
-            held: held.map(Epoch),
-            found: unknown.map_or(Ok(found), |cause| Err(cause.into())),
+            previous_epoch: held.map(Epoch),
+            existing_slot: unknown.map_or(Ok(found), |cause| Err(cause.into())),
         };
-        let opened = self.leader()?.open_stream(&name, taker).await.map_err(to_status)?;
+        let opened = self.leader()?.open_stream(&name, open_request).await.map_err(to_status)?;
         self.order.opened(opened.stream, opened.puller, opened.resume.after);
         Ok(Response::new(opened.into()))
     }
 
     async fn report(&self, request: Request<pb::ReportRequest>) -> Result<Response<pb::ReportResponse>, Status> {
         let report = decoded("report", &request.into_inner().report).map_err(malformed)?;
-        answer(self.order.hand_in(&*self.leader()?, report).await)
+        respond(self.order.submit(&*self.leader()?, report).await)
     }
 
     async fn table(&self, request: Request<pb::TableRequest>) -> Result<Response<TableSchema>, Status> {
@@ -86,8 +86,8 @@ impl TransactionService for Service {
         let columns = request.columns.into_iter().map(Column::from).collect();
         let content: Result<_, _> = request.content.into_iter().map(PublishedColumn::try_from).collect();
         let content = content.map_err(malformed)?;
-        let spoken = request.relation.map(|relation| Spoken { relation, content });
-        answer(self.leader()?.table(SourceTabletId(request.stream), &request.name, columns, spoken).await)
+        let relation_info = request.relation.map(|relation| RelationInfo { relation, content });
+        respond(self.leader()?.table(SourceTabletId(request.stream), &request.name, columns, relation_info).await)
     }
 
     async fn slot(&self, request: Request<pb::SlotRequest>) -> Result<Response<pb::SlotResponse>, Status> {
@@ -95,7 +95,7 @@ impl TransactionService for Service {
         let slot = CreatedSlot {
             start: op_id("start", request.start).map_err(malformed)?,
             identity: request.identity,
-            tables: described(request.tables)?,
+            tables: published_tables(request.tables)?,
         };
         let base = self.leader()?.slot(puller(request.stream, request.puller), slot).await.map_err(to_status)?;
         Ok(Response::new(pb::SlotResponse { base: base.to_u64() }))
@@ -107,7 +107,7 @@ impl TransactionService for Service {
     ) -> Result<Response<pb::PublishedResponse>, Status> {
         let request = request.into_inner();
         let flushed = op_id("flushed", request.flushed).map_err(malformed)?;
-        let (puller, tables) = (puller(request.stream, request.puller), described(request.tables)?);
+        let (puller, tables) = (puller(request.stream, request.puller), published_tables(request.tables)?);
         let tables = self.leader()?.published(puller, flushed, tables).await.map_err(to_status)?;
         Ok(Response::new(pb::PublishedResponse { tables }))
     }
@@ -135,7 +135,7 @@ impl TransactionService for Service {
 
     async fn leave_out(&self, request: Request<pb::LeaveOutRequest>) -> Result<Response<pb::LeaveOutResponse>, Status> {
         let pb::LeaveOutRequest { stream, puller: epoch, table, end, cause, asks } = request.into_inner();
-        let left_out = LeftOut { table, end: end.map(Into::into), cause: cause.into(), asks };
+        let left_out = LeftOut { table, end: end.map(Into::into), cause: cause.into(), requests_copy: asks };
         self.leader()?.leave_out(puller(stream, epoch), left_out).await.map_err(to_status)?;
         Ok(Response::new(pb::LeaveOutResponse {}))
     }
@@ -150,7 +150,7 @@ impl TransactionService for Service {
         let pb::NotifyRequest { stream, puller: epoch, notice } = request.into_inner();
         let notice = decoded("notice", &notice).map_err(malformed)?;
         let noted = self.leader()?.notify(puller(stream, epoch), notice).await.map_err(to_status)?;
-        let answer = encoded(&noted).map_err(|fault| Status::internal(fault.to_string()))?;
+        let answer = encoded(&noted).map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::new(pb::NotifyResponse { answer }))
     }
 
@@ -161,8 +161,8 @@ impl TransactionService for Service {
         let request = request.into_inner();
         let (stream, puller) = (SourceTabletId(request.stream), Epoch(request.puller));
         let state = required("state", request.state).and_then(TryInto::try_into).map_err(malformed)?;
-        let wanted = self.leader()?.stream_state(stream, puller, state).await.map_err(to_status)?;
-        Ok(Response::new(wanted.into()))
+        let directives = self.leader()?.stream_state(stream, puller, state).await.map_err(to_status)?;
+        Ok(Response::new(directives.into()))
     }
 
     async fn get_transaction_record(
@@ -171,7 +171,7 @@ impl TransactionService for Service {
     ) -> Result<Response<pb::TransactionRecord>, Status> {
         let transaction = TransactionId(request.into_inner().transaction_id);
         let record = self.leader()?.transaction_record(transaction).await.map_err(to_status)?;
-        let none = || Status::not_found(format!("transaction {transaction} was never heard of, or is forgotten"));
-        record.map(Response::new).ok_or_else(none)
+        let not_found = || Status::not_found(format!("transaction {transaction} was never heard of, or is forgotten"));
+        record.map(Response::new).ok_or_else(not_found)
     }
 }

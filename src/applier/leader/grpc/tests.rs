@@ -1,4 +1,4 @@
-//! A leader behind the service and its client is the leader itself, its errors included.
+//! Tests that a leader behaves the same through the service and its client, errors included.
 
 use super::super::contract::{
     CopyFinished, CreatedSlot, Directives, LeaderError, OpenStreamRequest, PullerId, Reported, StreamOpened,
@@ -7,7 +7,7 @@ use super::super::contract::{
 use super::convert::{decoded, encoded};
 use super::error::from_status;
 use super::{GrpcLeader, ReportOrder, transaction_service};
-use crate::coordinator::{CommitOrder, Fact, MappedTablet, PublishedColumn, PublishedTable, Report, Spoken, TabletMap};
+use crate::coordinator::{CommitOrder, Fact, MappedTablet, PublishedColumn, PublishedTable, Report, RelationInfo, TabletMap};
 use crate::proto::transaction as pb;
 use crate::record::{
     Column, Epoch, HybridTime, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId, TableId, TableSchema,
@@ -26,9 +26,9 @@ use tokio::net::TcpListener;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Code, Status};
 
-/// Answers what it was made with, and remembers what it was told.
+/// Returns fixed responses, and records the calls that it receives.
 #[derive(Default)]
-struct Told {
+struct MockLeader {
     refuses_with: Option<LeaderError>,
     reports: Mutex<Vec<Report>>,
     states: Mutex<Vec<StreamState>>,
@@ -36,15 +36,15 @@ struct Told {
     published: Mutex<Vec<PublishedTable>>,
 }
 
-impl Told {
-    fn answer<T>(&self, value: T) -> Result<T, LeaderError> {
+impl MockLeader {
+    fn respond<T>(&self, value: T) -> Result<T, LeaderError> {
         self.refuses_with.clone().map_or(Ok(value), Err)
     }
 }
 
 const PULLER: PullerId = PullerId { stream: SourceTabletId(3), epoch: Epoch(8) };
 
-fn standing() -> CreatedSlot {
+fn created_slot() -> CreatedSlot {
     let column = PublishedColumn { number: 3, name: "id".to_owned(), type_id: 20, filled: true };
     let scope = "columns 1 3".to_owned();
     let table = PublishedTable { name: "public.a".to_owned(), relation: 16_384, columns: vec![column], scope };
@@ -68,7 +68,7 @@ fn opened() -> StreamOpened {
         map: TabletMap { version: 1, tablets: vec![tablet(0, None), tablet(1, Some(b"m".to_vec()))] },
         streams: vec![("shard-a".into(), SourceTabletId(3)), ("shard-b".into(), SourceTabletId(4))],
         commit_order: CommitOrder::Ordered,
-        slot_stands: true,
+        slot_exists: true,
         resume: Resume {
             stream: SourceTabletId(3),
             identity: "7340".to_owned(),
@@ -81,12 +81,12 @@ fn opened() -> StreamOpened {
     }
 }
 
-fn wanted() -> Directives {
+fn directives() -> Directives {
     let check_running = vec![SourceTransactionId { id: b"orphan".into(), incarnation: 1 }];
     Directives {
         pause_for: Some("replica-2".to_owned()),
         check_running,
-        terms: crate::coordinator::Terms { adopted: vec!["child".into()], ..Default::default() },
+        terms: crate::coordinator::StreamTerms { adopted: vec!["child".into()], ..Default::default() },
     }
 }
 
@@ -99,21 +99,21 @@ fn record() -> pb::TransactionRecord {
     }
 }
 
-fn taker() -> OpenStreamRequest {
-    OpenStreamRequest { puller: "here".into(), held: Some(Epoch(7)), found: Ok(Some("slot \"a\"".into())) }
+fn open_request() -> OpenStreamRequest {
+    OpenStreamRequest { puller: "here".into(), previous_epoch: Some(Epoch(7)), existing_slot: Ok(Some("slot \"a\"".into())) }
 }
 
 #[async_trait]
-impl TransactionLeader for Told {
-    async fn open_stream(&self, _: &str, taken: OpenStreamRequest) -> Result<StreamOpened, LeaderError> {
-        assert_eq!(taken, taker());
-        self.answer(opened())
+impl TransactionLeader for MockLeader {
+    async fn open_stream(&self, _: &str, request: OpenStreamRequest) -> Result<StreamOpened, LeaderError> {
+        assert_eq!(request, open_request());
+        self.respond(opened())
     }
 
     async fn report(&self, report: Report) -> Result<Reported, LeaderError> {
         let reported = Reported { checkpoint: report.upto, acknowledge: report.follows };
         self.reports.lock().push(report);
-        self.answer(reported)
+        self.respond(reported)
     }
 
     async fn table(
@@ -121,49 +121,49 @@ impl TransactionLeader for Told {
         _: SourceTabletId,
         name: &str,
         columns: Vec<Column>,
-        spoken: Option<Spoken>,
+        relation_info: Option<RelationInfo>,
     ) -> Result<TableSchema, LeaderError> {
-        let version = spoken.map_or(2, |Spoken { relation, content }| {
-            assert_eq!(content, standing().tables[0].columns);
+        let version = relation_info.map_or(2, |RelationInfo { relation, content }| {
+            assert_eq!(content, created_slot().tables[0].columns);
             relation
         });
-        self.answer(TableSchema { table: TableId(1), name: name.to_owned(), version, columns })
+        self.respond(TableSchema { table: TableId(1), name: name.to_owned(), version, columns })
     }
 
     async fn slot(&self, puller: PullerId, slot: CreatedSlot) -> Result<HybridTime, LeaderError> {
-        assert_eq!((puller, slot), (PULLER, standing()));
-        self.answer(HybridTime::from_u64(7))
+        assert_eq!((puller, slot), (PULLER, created_slot()));
+        self.respond(HybridTime::from_u64(7))
     }
 
     async fn published(&self, _: PullerId, _: OpId, tables: Vec<PublishedTable>) -> Result<Vec<String>, LeaderError> {
         let names = tables.iter().map(|table| table.name.clone()).collect();
         self.published.lock().extend(tables);
-        self.answer(names)
+        self.respond(names)
     }
 
     async fn copy_begun(&self, _: PullerId, tables: Vec<String>) -> Result<HybridTime, LeaderError> {
-        self.answer(HybridTime::from_u64(tables.len() as u64))
+        self.respond(HybridTime::from_u64(tables.len() as u64))
     }
 
     async fn copied(&self, _: PullerId, copied: CopyFinished) -> Result<(), LeaderError> {
         self.copies.lock().push(copied);
-        self.answer(())
+        self.respond(())
     }
 
     async fn stream_state(&self, _: SourceTabletId, _: Epoch, state: StreamState) -> Result<Directives, LeaderError> {
         self.states.lock().push(state);
-        self.answer(wanted())
+        self.respond(directives())
     }
 
     async fn transaction_record(
         &self,
         transaction: TransactionId,
     ) -> Result<Option<pb::TransactionRecord>, LeaderError> {
-        self.answer((transaction.0 == 5).then(record))
+        self.respond((transaction.0 == 5).then(record))
     }
 }
 
-async fn behind_grpc(leader: Arc<Told>) -> GrpcLeader {
+async fn behind_grpc(leader: Arc<MockLeader>) -> GrpcLeader {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let server = crate::proto::transport::server().add_service(transaction_service(leader));
@@ -183,23 +183,23 @@ fn report(number: u64) -> Report {
 }
 
 #[tokio::test]
-async fn everything_comes_through() {
-    let told = Arc::new(Told::default());
-    let leader = behind_grpc(told.clone()).await;
-    assert_eq!(leader.open_stream("shard-a", taker()).await, Ok(opened()));
+async fn requests_and_responses_round_trip() {
+    let mock = Arc::new(MockLeader::default());
+    let leader = behind_grpc(mock.clone()).await;
+    assert_eq!(leader.open_stream("shard-a", open_request()).await, Ok(opened()));
     let reported = Reported { checkpoint: OpId::new(4, 1), acknowledge: OpId::new(4, 0) };
     assert_eq!(leader.report(report(0)).await, Ok(reported));
-    assert_eq!(*told.reports.lock(), [report(0)]);
+    assert_eq!(*mock.reports.lock(), [report(0)]);
     let columns = vec![Column { name: "id".to_owned(), type_name: "int8".to_owned(), key: true }];
     for (relation, version) in [(None, 2), (Some(7), 7)] {
-        let spoken = relation.map(|relation| Spoken { relation, content: standing().tables.swap_remove(0).columns });
-        let table = leader.table(SourceTabletId(3), "public.a", columns.clone(), spoken).await.unwrap();
+        let relation_info = relation.map(|relation| RelationInfo { relation, content: created_slot().tables.swap_remove(0).columns });
+        let table = leader.table(SourceTabletId(3), "public.a", columns.clone(), relation_info).await.unwrap();
         assert_eq!((table.name, table.version, table.columns), ("public.a".to_owned(), version, columns.clone()));
     }
-    assert_eq!(leader.slot(PULLER, standing()).await, Ok(HybridTime::from_u64(7)));
-    let CreatedSlot { tables, .. } = standing();
+    assert_eq!(leader.slot(PULLER, created_slot()).await, Ok(HybridTime::from_u64(7)));
+    let CreatedSlot { tables, .. } = created_slot();
     assert_eq!(leader.published(PULLER, OpId::new(9, 9), tables.clone()).await, Ok(vec!["public.a".to_owned()]));
-    assert_eq!(*told.published.lock(), tables);
+    assert_eq!(*mock.published.lock(), tables);
     assert_eq!(leader.copy_begun(PULLER, vec!["public.a".to_owned()]).await, Ok(HybridTime::from_u64(1)));
     let states = [
         StreamState::NotPolled,
@@ -211,19 +211,19 @@ async fn everything_comes_through() {
         StreamState::Stopped { cause: "damage".to_owned().into() },
     ];
     for state in states.clone() {
-        assert_eq!(leader.stream_state(SourceTabletId(3), Epoch(8), state).await, Ok(wanted()));
+        assert_eq!(leader.stream_state(SourceTabletId(3), Epoch(8), state).await, Ok(directives()));
     }
-    assert_eq!(*told.states.lock(), states);
+    assert_eq!(*mock.states.lock(), states);
     let snapshot = OpId::new(9, 9);
     let copied = CopyFinished { table: "public.a".to_owned(), base: HybridTime::from_u64(1), snapshot, rows: 7 };
     leader.copied(PULLER, copied.clone()).await.unwrap();
-    assert_eq!(*told.copies.lock(), [copied]);
+    assert_eq!(*mock.copies.lock(), [copied]);
     assert_eq!(leader.transaction_record(TransactionId(5)).await, Ok(Some(record())));
     assert_eq!(leader.transaction_record(TransactionId(6)).await, Ok(None));
 }
 
 #[tokio::test]
-async fn errors_come_through_as_they_are() {
+async fn errors_round_trip() {
     let errors = [
         LeaderError::OutOfOrder { held: OpId::new(1, 2), follows: OpId::new(3, 4) },
         LeaderError::Fenced("another puller".to_owned()),
@@ -231,16 +231,16 @@ async fn errors_come_through_as_they_are() {
         LeaderError::Refused("a replica tablet refuses it".to_owned().into()),
     ];
     for error in errors {
-        let told = Told { refuses_with: Some(error.clone()), ..Told::default() };
-        let leader = behind_grpc(Arc::new(told)).await;
-        assert_eq!(leader.open_stream("shard-a", taker()).await, Err(error.clone()));
+        let mock = MockLeader { refuses_with: Some(error.clone()), ..MockLeader::default() };
+        let leader = behind_grpc(Arc::new(mock)).await;
+        assert_eq!(leader.open_stream("shard-a", open_request()).await, Err(error.clone()));
         assert_eq!(leader.report(report(0)).await, Err(error.clone()));
         assert_eq!(leader.transaction_record(TransactionId(5)).await, Err(error));
     }
 }
 
 #[tokio::test]
-async fn a_leader_that_is_gone_is_unavailable() {
+async fn an_unreachable_leader_is_unavailable() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     drop(listener);
@@ -249,39 +249,39 @@ async fn a_leader_that_is_gone_is_unavailable() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn reports_that_overtake_each_other_are_handed_in_in_order() {
-    let told = Arc::new(Told::default());
-    let leader = behind_grpc(told.clone()).await;
-    leader.open_stream("shard-a", taker()).await.unwrap();
-    let answers = join_all((0..100).rev().map(|number| leader.report(report(number)))).await;
-    assert!(answers.iter().all(Result::is_ok));
-    assert_eq!(*told.reports.lock(), (0..100).map(report).collect::<Vec<_>>());
+async fn reordered_reports_are_submitted_in_order() {
+    let mock = Arc::new(MockLeader::default());
+    let leader = behind_grpc(mock.clone()).await;
+    leader.open_stream("shard-a", open_request()).await.unwrap();
+    let results = join_all((0..100).rev().map(|number| leader.report(report(number)))).await;
+    assert!(results.iter().all(Result::is_ok));
+    assert_eq!(*mock.reports.lock(), (0..100).map(report).collect::<Vec<_>>());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_report_that_comes_twice_does_not_put_back_the_turn_of_the_next() {
-    let (told, order, began) = (Told::default(), ReportOrder::default(), tokio::time::Instant::now());
+async fn a_duplicate_report_does_not_delay_the_next_one() {
+    let (mock, order, started_at) = (MockLeader::default(), ReportOrder::default(), tokio::time::Instant::now());
     let first = report(0);
     order.opened(first.stream, first.puller, first.follows);
     for number in [0, 1, 0, 2] {
-        order.hand_in(&told, report(number)).await.unwrap();
+        order.submit(&mock, report(number)).await.unwrap();
     }
-    assert_eq!(began.elapsed(), std::time::Duration::ZERO);
+    assert_eq!(started_at.elapsed(), std::time::Duration::ZERO);
 }
 
 proptest! {
     #[test]
-    fn no_bytes_do_harm(noise in vec(any::<u8>(), 0..64), flip: Index, with: u8) {
+    fn arbitrary_bytes_do_not_panic(noise in vec(any::<u8>(), 0..64), flip: Index, with: u8) {
         let damage = |mut bytes: Vec<u8>| {
-            let place = flip.index(bytes.len());
-            bytes[place] = with;
+            let index = flip.index(bytes.len());
+            bytes[index] = with;
             bytes
         };
-        let answer = damage(pb::OpenStreamResponse::from(opened()).encode_to_vec());
+        let response = damage(pb::OpenStreamResponse::from(opened()).encode_to_vec());
         let sent = encoded(&report(0)).unwrap();
         let reported = damage(sent.to_vec());
         prop_assert!(reported == sent || decoded::<Report>("report", &reported).is_err(), "the checksum finds every change");
-        for bytes in [noise, answer, reported] {
+        for bytes in [noise, response, reported] {
             let _ = decoded::<Report>("report", &bytes);
             let _ = pb::OpenStreamResponse::decode(&bytes[..]).map(StreamOpened::try_from);
             let _ = pb::ReportResponse::decode(&bytes[..]).map(Reported::try_from);

@@ -7,28 +7,28 @@ use super::Refusal;
 pub enum Operation {
     #[default]
     None,
-    Peeks,
+    Reads,
     Subscribe,
     Writes,
-    /// It holds one statement, which runs at `COMMIT`.
+    /// The transaction has one deferred statement, which runs at `COMMIT`.
     SingleStatement,
 }
 
 /// What a statement does to its transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
-    /// It uses or drops a cursor or a prepared statement. Drivers send these unasked.
+    /// Uses or drops a cursor or a prepared statement. Drivers send such statements on their own.
     Handle,
     /// `SET`, `RESET`, `SHOW` of a setting.
     Setting,
-    /// A query that does not need the transaction's moment.
+    /// A query that does not need the transaction's snapshot.
     Constant,
     Read,
     Subscribe,
     Write,
-    /// It cannot be rolled back, and its tag is known without running it.
+    /// Cannot be rolled back, and its command tag is known without running it.
     Single,
-    /// It runs in no transaction block.
+    /// Cannot run inside a transaction block.
     Alone,
 }
 
@@ -37,14 +37,14 @@ pub enum Kind {
 pub enum Rule {
     /// Reads and writes mix, as in PostgreSQL.
     Mixed,
-    /// A transaction reads or writes.
+    /// A transaction may read or write, but not both.
     Strict,
 }
 
 type Merged = Result<Operation, Refusal>;
 
 const NONE: Merged = Ok(Operation::None);
-const PEEKS: Merged = Ok(Operation::Peeks);
+const READS: Merged = Ok(Operation::Reads);
 const SUBSCRIBE: Merged = Ok(Operation::Subscribe);
 const WRITES: Merged = Ok(Operation::Writes);
 const SINGLE: Merged = Ok(Operation::SingleStatement);
@@ -57,21 +57,21 @@ const NO_BLOCK: Merged = Err(Refusal::InBlock);
 #[rustfmt::skip]
 const MIXED: [[Merged; 8]; 5] = [
     // Handle   Setting    Constant   Read       Subscribe  Write      Single     Alone
-    [NONE,      NONE,      NONE,      PEEKS,     SUBSCRIBE, WRITES,    SINGLE,    NO_BLOCK],
-    [PEEKS,     PEEKS,     PEEKS,     PEEKS,     TOO_LATE,  WRITES,    NO_SECOND, NO_BLOCK],
+    [NONE,      NONE,      NONE,      READS,     SUBSCRIBE, WRITES,    SINGLE,    NO_BLOCK],
+    [READS,     READS,     READS,     READS,     TOO_LATE,  WRITES,    NO_SECOND, NO_BLOCK],
     [SUBSCRIBE, SUBSCRIBE, NO_OTHER,  NO_OTHER,  NO_OTHER,  NO_OTHER,  NO_SECOND, NO_BLOCK],
     [WRITES,    WRITES,    WRITES,    WRITES,    NO_OTHER,  WRITES,    NO_SECOND, NO_BLOCK],
     [SINGLE,    NO_SECOND, NO_SECOND, NO_SECOND, NO_SECOND, NO_SECOND, NO_SECOND, NO_BLOCK],
 ];
 
-/// Where [`Rule::Strict`] differs.
+/// The combinations that [`Rule::Strict`] rejects in addition.
 const STRICT: [(Operation, Kind, Refusal); 2] = [
-    (Operation::Peeks, Kind::Write, Refusal::WriteAfterRead),
+    (Operation::Reads, Kind::Write, Refusal::WriteAfterRead),
     (Operation::Writes, Kind::Read, Refusal::ReadAfterWrite),
 ];
 
 pub(super) fn merge(rule: Rule, operation: Operation, kind: Kind) -> Merged {
-    match STRICT.iter().find(|(of, by, _)| rule == Rule::Strict && (*of, *by) == (operation, kind)) {
+    match STRICT.iter().find(|(before, next, _)| rule == Rule::Strict && (*before, *next) == (operation, kind)) {
         Some((.., refusal)) => Err(*refusal),
         None => MIXED[operation as usize][kind as usize],
     }

@@ -1,24 +1,23 @@
-//! A session's transaction as a pure machine. PostgreSQL's protocol, HTTP and WebSocket all go through [`step`].
+//! A session's transaction, as a pure state machine. The PostgreSQL wire protocol, HTTP and WebSocket all go through [`step`].
 //!
-//! A handler sends [`Event::Start`] before each statement, [`Event::Error`] after every error, a refusal too, and [`Event::End`] when
-//! a request is over. `tests.rs` checks every state that can be reached.
+//! A handler sends [`Event::Start`] before each statement, [`Event::Error`] after every error (including a refusal by this machine), and [`Event::End`] at the end of a request. `tests.rs` checks every reachable state.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod merge;
 #[cfg(test)]
 mod tests;
-mod words;
+mod messages;
 
 pub use merge::{Kind, Operation, Rule};
-pub use words::{Refusal, Warning};
+pub use messages::{Refusal, Warning};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub enum Status {
     /// No transaction.
     #[default]
     Default,
-    /// One statement without `BEGIN`, or those of the extended protocol up to their Sync.
+    /// A single statement without `BEGIN`, or the extended protocol's statements up to the next Sync.
     Started,
     /// After `BEGIN`.
     InTransaction,
@@ -32,14 +31,14 @@ pub enum Status {
 pub struct State {
     pub status: Status,
     pub operation: Operation,
-    /// A query has run, so the transaction's modes are fixed.
+    /// Whether a query has run, which fixes the transaction's modes.
     pub has_queried: bool,
 }
 
 impl State {
-    /// The letter of ReadyForQuery.
+    /// Returns the transaction status indicator for ReadyForQuery.
     #[must_use]
-    pub const fn readiness(self) -> u8 {
+    pub const fn status_indicator(self) -> u8 {
         match self.status {
             Status::InTransaction => b'T',
             Status::Failed => b'E',
@@ -50,11 +49,11 @@ impl State {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Event {
-    /// A statement comes, alone or as one of several in a string.
+    /// A statement has arrived, alone or as one of several in a query string.
     Start {
         is_alone: bool,
     },
-    /// A statement other than `COMMIT` and `ROLLBACK [TO]` is to be planned or bound.
+    /// A statement other than `COMMIT` and `ROLLBACK [TO]` is about to be planned or bound.
     Prepare {
         is_query: bool,
     },
@@ -68,10 +67,10 @@ pub enum Event {
     Rollback,
     /// `SAVEPOINT` or `RELEASE`.
     Savepoint,
-    /// To a savepoint, before which the transaction had done this.
+    /// `ROLLBACK TO` a savepoint, with the transaction's operation at that savepoint.
     RollbackTo(Operation),
     Error,
-    /// The string is over, or a Sync has come.
+    /// The query string has ended, or a Sync has arrived.
     End,
 }
 
@@ -82,12 +81,12 @@ pub enum Effect {
     /// A transaction begins.
     Open,
     Run,
-    /// Run the statement and send [`Event::End`]: it cannot be rolled back, so nothing may share its fate.
+    /// Run the statement and send [`Event::End`]: it cannot be rolled back, so nothing else may share its transaction.
     RunAndEnd,
-    /// Keep the statement, and answer its tag.
-    Record,
-    /// Run the kept statement as one that came alone. Its error is that of the `COMMIT`.
-    RunRecorded,
+    /// Store the statement until `COMMIT`, and return its command tag now.
+    Defer,
+    /// Run the deferred statement as if it had been sent alone. If it fails, the `COMMIT` fails with its error.
+    RunDeferred,
     Commit,
     RollBack,
     /// Roll back, unless there is a savepoint to return to.
@@ -105,47 +104,47 @@ pub struct Step {
 #[must_use]
 pub fn step(state: State, event: Event) -> Step {
     use Status::{Default, Failed, InTransaction, InTransactionImplicit, Started};
-    let go = |state, effect| Step { state, effect, warning: None };
-    let anew = |status, effect| go(State { status, ..State::default() }, effect);
-    let stay = |effect| go(state, effect);
+    let transition = |state, effect| Step { state, effect, warning: None };
+    let reset = |status, effect| transition(State { status, ..State::default() }, effect);
+    let stay = |effect| transition(state, effect);
     let warned = |step, warning| Step { warning: Some(warning), ..step };
-    let is_recorded = state.operation == Operation::SingleStatement;
+    let is_deferred = state.operation == Operation::SingleStatement;
     match (state.status, event) {
-        (Default, Event::Start { is_alone: true }) => anew(Started, Effect::Open),
-        (Default, Event::Start { is_alone: false }) => anew(InTransactionImplicit, Effect::Open),
+        (Default, Event::Start { is_alone: true }) => reset(Started, Effect::Open),
+        (Default, Event::Start { is_alone: false }) => reset(InTransactionImplicit, Effect::Open),
         (Started, Event::Start { is_alone: false }) => {
-            go(State { status: InTransactionImplicit, ..state }, Effect::Nothing)
+            transition(State { status: InTransactionImplicit, ..state }, Effect::Nothing)
         }
         (_, Event::Start { .. }) | (Default | Failed, Event::Error) => stay(Effect::Nothing),
         (Default | InTransaction | Failed, Event::End) => stay(Effect::Nothing),
         (Default, _) => stay(Effect::Refuse(Refusal::NotStarted)),
 
-        (Failed, Event::Commit | Event::Rollback) | (InTransaction, Event::Rollback) => anew(Default, Effect::RollBack),
+        (Failed, Event::Commit | Event::Rollback) | (InTransaction, Event::Rollback) => reset(Default, Effect::RollBack),
         (InTransaction | Failed, Event::RollbackTo(operation)) => {
-            go(State { status: InTransaction, operation, has_queried: true }, Effect::Nothing)
+            transition(State { status: InTransaction, operation, has_queried: true }, Effect::Nothing)
         }
         (Failed, _) => stay(Effect::Refuse(Refusal::Aborted)),
 
-        (_, Event::Prepare { is_query: true }) if is_recorded => stay(Effect::Refuse(Refusal::SingleStatement)),
+        (_, Event::Prepare { is_query: true }) if is_deferred => stay(Effect::Refuse(Refusal::SingleStatement)),
         (_, Event::Prepare { .. }) => stay(Effect::Nothing),
         (_, Event::Statement { kind, rule, is_read_only }) => match statement(state, kind, rule, is_read_only) {
-            Ok((state, effect)) => go(state, effect),
+            Ok((state, effect)) => transition(state, effect),
             Err(refusal) => stay(Effect::Refuse(refusal)),
         },
 
         (InTransaction, Event::Begin) => warned(stay(Effect::Nothing), Warning::InTransaction),
-        (InTransaction, Event::Commit) if is_recorded => anew(Default, Effect::RunRecorded),
-        (InTransaction, Event::Commit) => anew(Default, Effect::Commit),
-        (InTransaction, Event::Error) => anew(Failed, Effect::Fail),
+        (InTransaction, Event::Commit) if is_deferred => reset(Default, Effect::RunDeferred),
+        (InTransaction, Event::Commit) => reset(Default, Effect::Commit),
+        (InTransaction, Event::Error) => reset(Failed, Effect::Fail),
         (InTransaction, Event::Savepoint) => stay(Effect::Nothing),
 
         (Started | InTransactionImplicit, event) => match event {
-            Event::Begin => go(State { status: InTransaction, ..state }, Effect::Nothing),
-            Event::Commit => warned(anew(Default, Effect::Commit), Warning::NoTransaction),
-            Event::Rollback => warned(anew(Default, Effect::RollBack), Warning::NoTransaction),
+            Event::Begin => transition(State { status: InTransaction, ..state }, Effect::Nothing),
+            Event::Commit => warned(reset(Default, Effect::Commit), Warning::NoTransaction),
+            Event::Rollback => warned(reset(Default, Effect::RollBack), Warning::NoTransaction),
             Event::Savepoint | Event::RollbackTo(_) => stay(Effect::Refuse(Refusal::NoBlock)),
-            Event::End => anew(Default, Effect::Commit),
-            _ => anew(Default, Effect::RollBack),
+            Event::End => reset(Default, Effect::Commit),
+            _ => reset(Default, Effect::RollBack),
         },
     }
 }
@@ -156,11 +155,11 @@ fn statement(state: State, kind: Kind, rule: Rule, is_read_only: bool) -> Result
     }
     let is_final = kind == Kind::Alone || (kind == Kind::Single && state.status != Status::InTransaction);
     if is_final {
-        // Reads that came before it in a pipeline have nothing to lose.
-        let is_free = state.status == Status::Started && matches!(state.operation, Operation::None | Operation::Peeks);
-        return if is_free { Ok((state, Effect::RunAndEnd)) } else { Err(Refusal::InBlock) };
+        // Earlier reads in the same pipeline are harmless: they have nothing to roll back.
+        let can_run = state.status == Status::Started && matches!(state.operation, Operation::None | Operation::Reads);
+        return if can_run { Ok((state, Effect::RunAndEnd)) } else { Err(Refusal::InBlock) };
     }
     let operation = merge::merge(rule, state.operation, kind)?;
     let has_queried = state.has_queried || !matches!(kind, Kind::Handle | Kind::Setting);
-    Ok((State { operation, has_queried, ..state }, if kind == Kind::Single { Effect::Record } else { Effect::Run }))
+    Ok((State { operation, has_queried, ..state }, if kind == Kind::Single { Effect::Defer } else { Effect::Run }))
 }

@@ -1,4 +1,4 @@
-//! Every event in every state that can be reached.
+//! Checks every event in every reachable state.
 
 use super::{Effect, Event, Kind, Operation, Refusal, Rule, State, Status, Step, step};
 use std::collections::BTreeSet;
@@ -15,22 +15,22 @@ fn events(rule: Rule) -> Vec<Event> {
     events
 }
 
-/// What a handler has done since its transaction began, kept apart from the machine's own account.
+/// What a handler has done since its transaction began, tracked independently of the machine's state.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-struct Done {
+struct Observed {
     is_open: bool,
     read: bool,
     wrote: bool,
     subscribed: bool,
-    recorded: bool,
+    deferred: bool,
 }
 
-impl Done {
+impl Observed {
     fn after(self, event: Event, effect: Effect) -> Self {
         match (effect, event) {
             (Effect::Open, _) => Self { is_open: true, ..Self::default() },
-            (Effect::Commit | Effect::RollBack | Effect::Fail | Effect::RunRecorded, _) => Self::default(),
-            (Effect::Record, _) => Self { recorded: true, ..self },
+            (Effect::Commit | Effect::RollBack | Effect::Fail | Effect::RunDeferred, _) => Self::default(),
+            (Effect::Defer, _) => Self { deferred: true, ..self },
             (Effect::Run, Event::Statement { kind: Kind::Read, .. }) => Self { read: true, ..self },
             (Effect::Run, Event::Statement { kind: Kind::Write, .. }) => Self { wrote: true, ..self },
             (Effect::Run, Event::Statement { kind: Kind::Subscribe, .. }) => Self { subscribed: true, ..self },
@@ -39,12 +39,12 @@ impl Done {
     }
 }
 
-/// Calls `check` for every step, and answers the states.
-fn explore(rule: Rule, check: impl Fn(State, Done, Event, Step)) -> BTreeSet<State> {
-    // The last is what a savepoint keeps.
-    let mut open = vec![(State::default(), Done::default(), None::<(Operation, Done)>)];
-    let mut seen: BTreeSet<_> = open.iter().copied().collect();
-    while let Some((state, done, saved)) = open.pop() {
+/// Calls `check` for every reachable step, and returns the reachable states.
+fn explore(rule: Rule, check: impl Fn(State, Observed, Event, Step)) -> BTreeSet<State> {
+    // The last element is the state that a savepoint has saved.
+    let mut pending = vec![(State::default(), Observed::default(), None::<(Operation, Observed)>)];
+    let mut seen: BTreeSet<_> = pending.iter().copied().collect();
+    while let Some((state, done, saved)) = pending.pop() {
         for event in events(rule).into_iter().chain(saved.map(|(operation, _)| Event::RollbackTo(operation))) {
             let step = step(state, event);
             check(state, done, event, step);
@@ -56,14 +56,14 @@ fn explore(rule: Rule, check: impl Fn(State, Done, Event, Step)) -> BTreeSet<Sta
                 }
             };
             if seen.insert(next) {
-                open.push(next);
+                pending.push(next);
             }
         }
     }
     seen.into_iter().map(|(state, ..)| state).collect()
 }
 
-fn always(check: impl Fn(State, Done, Event, Step) -> bool) {
+fn always(check: impl Fn(State, Observed, Event, Step) -> bool) {
     for rule in [Rule::Mixed, Rule::Strict] {
         explore(rule, |state, done, event, step| {
             assert!(check(state, done, event, step), "{state:?} after {done:?}, {event:?}: {step:?}");
@@ -83,7 +83,7 @@ fn a_transaction_is_opened_once_and_statements_run_only_in_one() {
     always(|state, done, _, _| done.is_open != matches!(state.status, Status::Default | Status::Failed));
     always(|_, done, _, step| match step.effect {
         Effect::Open => !done.is_open,
-        Effect::Run | Effect::RunAndEnd | Effect::Record | Effect::Commit | Effect::RunRecorded => done.is_open,
+        Effect::Run | Effect::RunAndEnd | Effect::Defer | Effect::Commit | Effect::RunDeferred => done.is_open,
         Effect::Nothing | Effect::RollBack | Effect::Fail | Effect::Refuse(_) => true,
     });
     always(|_, _, _, step| step.state.status != Status::Default || step.state == State::default());
@@ -99,7 +99,7 @@ fn only_begin_enters_an_explicit_transaction_and_only_its_end_leaves_it() {
     });
     always(|_, _, event, step| !matches!(event, Event::Commit | Event::Rollback) || step.state == State::default());
     always(|_, _, event, step| event != Event::End || is_explicit(step.state) || step.state == State::default());
-    always(|state, _, _, _| (state.readiness() == b'I') != is_explicit(state));
+    always(|state, _, _, _| (state.status_indicator() == b'I') != is_explicit(state));
 }
 
 #[test]
@@ -120,17 +120,17 @@ fn an_error_rolls_back_and_fails_only_an_explicit_transaction() {
 }
 
 #[test]
-fn a_recorded_statement_is_alone_and_runs_exactly_at_commit() {
+fn a_deferred_statement_is_alone_and_runs_exactly_at_commit() {
     always(|state, done, _, step| {
-        step.effect != Effect::Record
-            || (state.status == Status::InTransaction && done == Done { is_open: true, ..Done::default() })
+        step.effect != Effect::Defer
+            || (state.status == Status::InTransaction && done == Observed { is_open: true, ..Observed::default() })
     });
-    always(|_, done, event, step| (step.effect == Effect::RunRecorded) == (done.recorded && event == Event::Commit));
+    always(|_, done, event, step| (step.effect == Effect::RunDeferred) == (done.deferred && event == Event::Commit));
     always(|_, done, event, step| match event {
-        Event::Statement { kind, .. } if done.recorded && kind != Kind::Handle => {
+        Event::Statement { kind, .. } if done.deferred && kind != Kind::Handle => {
             matches!(step.effect, Effect::Refuse(_))
         }
-        _ => !done.recorded || step.effect != Effect::Commit,
+        _ => !done.deferred || step.effect != Effect::Commit,
     });
     let started = step(State::default(), Event::Start { is_alone: true }).state;
     let ran = step(started, Event::Statement { kind: Kind::Single, rule: Rule::Strict, is_read_only: false });
@@ -141,7 +141,7 @@ fn a_recorded_statement_is_alone_and_runs_exactly_at_commit() {
 }
 
 #[test]
-fn what_cannot_be_rolled_back_shares_no_write_and_no_block() {
+fn an_irreversible_statement_runs_outside_blocks_and_after_no_write() {
     always(|state, done, event, step| match event {
         Event::Statement { kind: Kind::Single | Kind::Alone, .. } => match step.effect {
             Effect::RunAndEnd => state.status == Status::Started && !done.wrote,
@@ -153,7 +153,7 @@ fn what_cannot_be_rolled_back_shares_no_write_and_no_block() {
 
 #[test]
 fn a_subscription_is_alone_and_a_read_only_transaction_changes_nothing() {
-    always(|_, done, _, _| !done.subscribed || !(done.read || done.wrote || done.recorded));
+    always(|_, done, _, _| !done.subscribed || !(done.read || done.wrote || done.deferred));
     always(|_, done, event, step| match event {
         Event::Statement { kind: Kind::Subscribe, .. } if done.subscribed => matches!(step.effect, Effect::Refuse(_)),
         Event::Statement { kind: Kind::Write | Kind::Single, is_read_only: true, .. } => {
@@ -168,7 +168,7 @@ fn reads_and_writes_mix_unless_the_rule_is_strict() {
     explore(Rule::Strict, |_, done, _, _| assert!(!(done.read && done.wrote)));
     explore(Rule::Mixed, |state, _, event, step| {
         if let Event::Statement { kind: Kind::Read | Kind::Write, is_read_only: false, .. } = event
-            && matches!(state.operation, Operation::Peeks | Operation::Writes)
+            && matches!(state.operation, Operation::Reads | Operation::Writes)
         {
             assert_eq!(step.effect, Effect::Run);
         }

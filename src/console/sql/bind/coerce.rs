@@ -1,19 +1,19 @@
-//! Brings expressions to the types that their places need. This is also where parameters get theirs.
+//! Coerces expressions to the types that their context requires. This is also where parameter types are inferred.
 
 use super::Binder;
 use crate::console::error::{Result, SqlError};
-use crate::console::sql::errors::{fail, refuse};
+use crate::console::sql::errors::{fail, unsupported};
 use crate::console::sql::expr::{Expr, Op};
 use crate::console::sql::syntax::Term;
-use crate::console::sql::types::cast::{Coercion, cast, coercion, common, is_free};
+use crate::console::sql::types::cast::{Coercion, cast, coercion, common, is_binary_coercible};
 use crate::console::sql::types::{BOOL, FOREIGN, TEXT, Type, UNKNOWN, Value};
 
-pub fn common_type(place: &str, types: impl IntoIterator<Item = Type>) -> Result<Type> {
+pub fn common_type(construct: &str, types: impl IntoIterator<Item = Type>) -> Result<Type> {
     common(types)
-        .or_else(|[first, second]| fail("42804", format!("{place} types {first} and {second} cannot be matched")))
+        .or_else(|[first, second]| fail("42804", format!("{construct} types {first} and {second} cannot be matched")))
 }
 
-/// The modifier that all of them have.
+/// Returns the type modifier that all the expressions share, or -1.
 pub fn common_modifier<'a>(ty: Type, exprs: impl IntoIterator<Item = &'a Expr>) -> i32 {
     let modifiers = exprs.into_iter().map(|expr| if expr.ty == ty { expr.modifier } else { -1 });
     modifiers.reduce(|first, second| if first == second { first } else { -1 }).unwrap_or(-1)
@@ -27,9 +27,9 @@ impl Binder<'_> {
         Expr::new(Op::Parameter(index), self.parameters[index], [])
     }
 
-    /// Gives a type to what has none.
-    pub fn typed(&mut self, expr: Expr, ty: Type) -> Result<Expr> {
-        // Names in the catalogue are looked up when the statement runs.
+    /// Assigns a type to an expression of unknown type, and leaves any other unchanged.
+    pub fn resolve_unknown(&mut self, expr: Expr, ty: Type) -> Result<Expr> {
+        // Catalog names are looked up only when the statement runs.
         let ty = if ty.is_reference() { TEXT } else { ty };
         Ok(match &expr.op {
             _ if expr.ty != UNKNOWN => expr,
@@ -44,12 +44,12 @@ impl Binder<'_> {
         })
     }
 
-    /// For a pair of types that is known to be allowed.
+    /// Converts an expression to a type. The caller has checked that the conversion is allowed.
     pub fn convert(&mut self, expr: Expr, ty: Type) -> Result<Expr> {
-        let expr = self.typed(expr, ty)?;
+        let expr = self.resolve_unknown(expr, ty)?;
         Ok(match &expr.op {
             _ if expr.ty == ty => expr,
-            _ if is_free(expr.ty, ty) && expr.is_plain() => Expr { ty, modifier: -1, ..expr },
+            _ if is_binary_coercible(expr.ty, ty) && expr.is_plain() => Expr { ty, modifier: -1, ..expr },
             Op::Constant(value) if !ty.is_reference() && !expr.ty.is_reference() => {
                 self.constant(ty, cast(value, expr.ty, ty, self.zone)?)?
             }
@@ -58,7 +58,7 @@ impl Binder<'_> {
         })
     }
 
-    /// `mismatch` is the error where the types do not allow it.
+    /// Coerces an expression to a type. `mismatch` builds the error if `level` does not allow that.
     pub(super) fn coerce(
         &mut self,
         expr: Expr,
@@ -68,7 +68,7 @@ impl Binder<'_> {
     ) -> Result<Expr> {
         if coercion(expr.ty, ty).is_none_or(|needed| needed > level) {
             return if expr.ty == FOREIGN {
-                refuse(format_args!("casting this column to {ty}"))
+                unsupported(format_args!("casting this column to {ty}"))
             } else {
                 Err(mismatch(expr.ty))
             };
@@ -85,16 +85,16 @@ impl Binder<'_> {
         self.coerce(expr, to, Coercion::Explicit, &|from| no_cast(from, to.0))
     }
 
-    pub(super) fn argument_of(&mut self, place: &str, term: &Term, ty: Type) -> Result<Expr> {
-        let mismatch = |from| SqlError::new("42804", format!("argument of {place} must be type {ty}, not type {from}"));
+    pub(super) fn argument_of(&mut self, construct: &str, term: &Term, ty: Type) -> Result<Expr> {
+        let mismatch = |from| SqlError::new("42804", format!("argument of {construct} must be type {ty}, not type {from}"));
         let expr = self.term(term)?;
         self.coerce(expr, (ty, -1), Coercion::Assignment, &mismatch)
     }
 
     pub(super) fn conditions(&mut self, clause: &'static str, term: Option<&Term>) -> Result<Vec<Expr>> {
         let Some(term) = term else { return Ok(Vec::new()) };
-        let condition = self.plainly(clause, |binder| binder.argument_of(clause, term, BOOL))?;
-        // Ordering the joins tries each condition on each pair of sources.
+        let condition = self.scalar_only(clause, |binder| binder.argument_of(clause, term, BOOL))?;
+        // Join ordering tries each condition on each pair of sources.
         let sources = self.scopes.last().map_or(0, |scope| scope.relations.len());
         self.spend(condition.size() * sources * sources / 1_024)?;
         Ok(condition.conjuncts())
@@ -104,9 +104,9 @@ impl Binder<'_> {
         exprs.into_iter().map(|expr| self.convert(expr, ty)).collect()
     }
 
-    /// An operation whose arguments and result have one type.
-    pub(super) fn unified(&mut self, place: &str, op: Op, exprs: Vec<Expr>) -> Result<Expr> {
-        let ty = common_type(place, exprs.iter().map(|expr| expr.ty))?;
+    /// Builds an operation whose arguments and result share a common type.
+    pub(super) fn unified(&mut self, construct: &str, op: Op, exprs: Vec<Expr>) -> Result<Expr> {
+        let ty = common_type(construct, exprs.iter().map(|expr| expr.ty))?;
         Ok(Expr { modifier: common_modifier(ty, &exprs), ..Expr::new(op, ty, self.convert_all(exprs, ty)?) })
     }
 }

@@ -1,10 +1,10 @@
-//! Operators; above all comparisons, in all their forms.
+//! Binds operators, chiefly comparisons in all their forms.
 
 use super::Binder;
 use super::terms::{array_of, subquery};
 use crate::console::error::Result;
-use crate::console::sql::errors::{fail, refuse};
-use crate::console::sql::expr::{Comparison, Expr, Op, Use};
+use crate::console::sql::errors::{fail, unsupported};
+use crate::console::sql::expr::{Comparison, Expr, Op, SubqueryKind};
 use crate::console::sql::plan::{Node, Plan};
 use crate::console::sql::syntax::Term;
 use crate::console::sql::types::cast::common;
@@ -13,8 +13,8 @@ use crate::console::sql::types::{
 };
 use std::sync::Arc;
 
-/// The type in which PostgreSQL's operator for this pair compares.
-fn compared_as(left: Type, right: Type) -> Option<Type> {
+/// Returns the type in which PostgreSQL's operator compares this pair of types.
+fn comparison_type(left: Type, right: Type) -> Option<Type> {
     if [left, right].contains(&CHAR) && (left.is_string() || right.is_string()) {
         return Some(TEXT);
     }
@@ -29,9 +29,9 @@ fn compared_as(left: Type, right: Type) -> Option<Type> {
 }
 
 impl Binder<'_> {
-    pub(super) fn operator(&mut self, operator: &str, operands: &[Term]) -> Result<Expr> {
+    pub(super) fn bind_operator(&mut self, operator: &str, operands: &[Term]) -> Result<Expr> {
         match operands {
-            [Term::Row(left), Term::Row(right)] => self.rows(operator, left, right),
+            [Term::Row(left), Term::Row(right)] => self.compare_rows(operator, left, right),
             [left, right] => {
                 let (left, right) = (self.term(left)?, self.term(right)?);
                 self.binary(operator, left, right)
@@ -45,67 +45,67 @@ impl Binder<'_> {
         if [left.ty, right.ty].contains(&FOREIGN) {
             order::check(FOREIGN, false)?;
         }
-        let Some(ty) = compared_as(left.ty, right.ty) else {
+        let Some(ty) = comparison_type(left.ty, right.ty) else {
             return fail("42883", format!("operator does not exist: {} {operator} {}", left.ty, right.ty));
         };
         order::check(ty, comparison.needs_order())?;
-        Ok(Expr::test(Op::Compare(comparison), self.convert_all(vec![left, right], ty)?))
+        Ok(Expr::predicate(Op::Compare(comparison), self.convert_all(vec![left, right], ty)?))
     }
 
-    /// Lets an expression use a value several times.
-    pub(super) fn hold(&mut self, value: Expr, bind: impl FnOnce(&mut Self, Expr) -> Result<Expr>) -> Result<Expr> {
+    /// Binds an expression that uses `value` several times but evaluates it only once.
+    pub(super) fn let_value(&mut self, value: Expr, bind: impl FnOnce(&mut Self, Expr) -> Result<Expr>) -> Result<Expr> {
         if value.is_plain() {
             return bind(self, value);
         }
-        let body = bind(self, Expr { modifier: value.modifier, ..Expr::new(Op::Held, value.ty, []) })?;
-        Ok(Expr { modifier: body.modifier, ..Expr::new(Op::Hold, body.ty, [value, body]) })
+        let body = bind(self, Expr { modifier: value.modifier, ..Expr::new(Op::LetValue, value.ty, []) })?;
+        Ok(Expr { modifier: body.modifier, ..Expr::new(Op::Let, body.ty, [value, body]) })
     }
 
-    fn rows(&mut self, operator: &str, left: &[Term], right: &[Term]) -> Result<Expr> {
+    fn compare_rows(&mut self, operator: &str, left: &[Term], right: &[Term]) -> Result<Expr> {
         if left.len() != right.len() {
             return fail("42601", "unequal number of entries in row expressions");
         }
-        let Some(comparison) = Comparison::named(operator) else { return refuse(format_args!("{operator} for rows")) };
+        let Some(comparison) = Comparison::named(operator) else { return unsupported(format_args!("{operator} for rows")) };
         let pairs = self.terms(left)?.into_iter().zip(self.terms(right)?).collect::<Vec<_>>();
         if comparison.needs_order() {
             return self.ordered_rows(operator, &pairs);
         }
         let tests = pairs.into_iter().map(|(left, right)| self.binary(operator, left, right));
-        Ok(Expr::test(
+        Ok(Expr::predicate(
             if comparison == Comparison::Equal { Op::And } else { Op::Or },
             tests.collect::<Result<Vec<_>>>()?,
         ))
     }
 
-    /// The first pair that is not equal decides; else the last.
+    /// Compares two rows by order: the first unequal pair decides, or else the last pair.
     fn ordered_rows(&mut self, operator: &str, pairs: &[(Expr, Expr)]) -> Result<Expr> {
         let mut args = Vec::new();
         for (index, (left, right)) in pairs.iter().enumerate() {
-            // Each is used twice, so nested ones would double the plan again and again.
+            // Each pair is used twice, so nested comparisons would grow the plan exponentially.
             self.spend(left.size() + right.size())?;
             if index + 1 < pairs.len() {
-                let is_equal = Expr::test(Op::Is(Some(true)), [self.binary("=", left.clone(), right.clone())?]);
-                args.push(Expr::test(Op::Not, [is_equal]));
+                let is_equal = Expr::predicate(Op::Is(Some(true)), [self.binary("=", left.clone(), right.clone())?]);
+                args.push(Expr::predicate(Op::Not, [is_equal]));
             }
             args.push(self.binary(operator, left.clone(), right.clone())?);
         }
-        Ok(Expr::test(Op::Case, args))
+        Ok(Expr::predicate(Op::Case, args))
     }
 
     pub(super) fn between(&mut self, [value, low, high]: &[Term; 3]) -> Result<Expr> {
         let (value, low, high) = (self.term(value)?, self.term(low)?, self.term(high)?);
-        self.hold(value, |binder, value| {
-            Ok(Expr::test(Op::And, [binder.binary(">=", value.clone(), low)?, binder.binary("<=", value, high)?]))
+        self.let_value(value, |binder, value| {
+            Ok(Expr::predicate(Op::And, [binder.binary(">=", value.clone(), low)?, binder.binary("<=", value, high)?]))
         })
     }
 
     pub(super) fn in_list(&mut self, value: &Term, items: &[Term]) -> Result<Expr> {
         if let Term::Row(left) = value {
             let tests = items.iter().map(|item| match item {
-                Term::Row(right) => self.rows("=", left, right),
-                _ => refuse("comparing a row with what is none"),
+                Term::Row(right) => self.compare_rows("=", left, right),
+                _ => unsupported("comparing a row with what is none"),
             });
-            return Ok(Expr::test(Op::Or, tests.collect::<Result<Vec<_>>>()?));
+            return Ok(Expr::predicate(Op::Or, tests.collect::<Result<Vec<_>>>()?));
         }
         let (value, mut items) = (self.term(value)?, self.terms(items)?);
         let is_list = items.len() > 1 && items.iter().all(|item| item.reads().is_empty());
@@ -114,29 +114,29 @@ impl Binder<'_> {
             items = self.convert_all(items, ty)?;
             let key = |item: &Expr| if let Op::Constant(value) = &item.op { Some(order::key(ty, value)) } else { None };
             if let Some(keys) = items.iter().map(key).collect::<Option<Result<_>>>() {
-                return Ok(Expr::test(Op::In(Arc::new(keys?)), [self.convert(value, ty)?.key()]));
+                return Ok(Expr::predicate(Op::In(Arc::new(keys?)), [self.convert(value, ty)?.key()]));
             }
         }
-        self.hold(value, |binder, value| {
+        self.let_value(value, |binder, value| {
             let tests = items.into_iter().map(|item| binder.binary("=", value.clone(), item));
             let tests = tests.collect::<Result<Vec<_>>>()?;
-            Ok(Expr::test(if tests.len() == 1 { Op::And } else { Op::Or }, tests))
+            Ok(Expr::predicate(if tests.len() == 1 { Op::And } else { Op::Or }, tests))
         })
     }
 
-    pub(super) fn any(&mut self, operator: &str, [value, among]: &[Term; 2], all: bool) -> Result<Expr> {
+    pub(super) fn any(&mut self, operator: &str, [value, candidates]: &[Term; 2], all: bool) -> Result<Expr> {
         let (value, is_in) = (self.term(value)?, operator == "=" && !all);
-        if let Term::Subquery(query) = among {
+        if let Term::Subquery(query) = candidates {
             let (plan, output) = self.one_column(query)?;
             if is_in {
                 return self.in_rows(value, plan, output.expr);
             }
             let ty = output.expr.ty;
-            return self.each_item(operator, value, ty, subquery(Use::Any { all }, plan, output.expr), None);
+            return self.each_item(operator, value, ty, subquery(SubqueryKind::Any { all }, plan, output.expr), None);
         }
-        let array = self.term(among)?;
+        let array = self.term(candidates)?;
         let array = match array.ty {
-            UNKNOWN => self.typed(array, array_of(compared_as(value.ty, UNKNOWN).unwrap_or(TEXT))?)?,
+            UNKNOWN => self.resolve_unknown(array, array_of(comparison_type(value.ty, UNKNOWN).unwrap_or(TEXT))?)?,
             _ => array,
         };
         let Some(element) = array.ty.element() else { return fail("42809", "ANY and ALL need an array or a subquery") };
@@ -147,22 +147,22 @@ impl Binder<'_> {
     }
 
     fn each_item(&mut self, operator: &str, value: Expr, item: Type, op: Op, array: Option<Expr>) -> Result<Expr> {
-        self.hold(value, |binder, value| match binder.binary(operator, value, Expr::new(Op::Item, item, []))? {
-            test if test.ty == BOOL => Ok(Expr::test(op, [test].into_iter().chain(array).collect::<Vec<_>>())),
+        self.let_value(value, |binder, value| match binder.binary(operator, value, Expr::new(Op::Item, item, []))? {
+            test if test.ty == BOOL => Ok(Expr::predicate(op, [test].into_iter().chain(array).collect::<Vec<_>>())),
             _ => fail("42809", "ANY and ALL need an operator that yields a boolean"),
         })
     }
 
     fn in_rows(&mut self, value: Expr, plan: Plan, output: Expr) -> Result<Expr> {
         let sides = self.binary("=", value, output)?.args;
-        Ok(Expr::test(subquery(Use::In, plan, sides[1].clone().key()), [sides[0].clone().key()]))
+        Ok(Expr::predicate(subquery(SubqueryKind::In, plan, sides[1].clone().key()), [sides[0].clone().key()]))
     }
 
-    /// As a subquery, it is taken apart once and not for each row.
+    /// Binds `= ANY` of a constant or parameter as a subquery, so that the array is unnested once instead of for each row.
     fn in_fixed_array(&mut self, value: Expr, array: Expr) -> Result<Expr> {
         let (call, columns) = self.set_call("unnest", vec![array.clone()])?;
         let test =
             self.in_rows(value, Plan::one_row().then(Node::Expand(vec![call], None)), columns[0].expr.clone())?;
-        Ok(Expr::test(Op::Case, [Expr::test(Op::Is(None), [array]), Expr::constant(BOOL, Value::Null), test]))
+        Ok(Expr::predicate(Op::Case, [Expr::predicate(Op::Is(None), [array]), Expr::constant(BOOL, Value::Null), test]))
     }
 }

@@ -10,7 +10,7 @@ use crate::console::sql::plan::{Node, Plan, Scan};
 use crate::console::sql::syntax::{Alias, Call, JoinKind, JoinOn, Name, Source};
 use crate::console::sql::types::INT8;
 
-/// What a join makes of the columns of `USING`.
+/// The conditions and merged columns that a join derives from its `USING` columns.
 #[derive(Default)]
 struct Merged {
     conditions: Vec<Expr>,
@@ -19,19 +19,19 @@ struct Merged {
 }
 
 impl Binder<'_> {
-    /// `before` is what stands to its left, which a lateral source sees.
+    /// Binds a `FROM` item. `before` has the items to its left, which a lateral item can see.
     pub(super) fn source(&mut self, source: &Source, before: &Scope) -> Result<(Plan, Scope)> {
         let (plan, relation, alias) = match source {
             Source::Join { kind, sides, on } => return self.nested(|binder| binder.join(*kind, sides, on, before)),
             Source::Table(name, alias) => {
-                let (plan, relation) = self.common_named(name)?.map_or_else(|| self.table(name), Ok)?;
+                let (plan, relation) = self.cte_named(name)?.map_or_else(|| self.table(name), Ok)?;
                 (plan, relation, alias)
             }
             Source::Query { query, alias, is_lateral } => {
                 let visible = if *is_lateral { before.clone() } else { Scope::default() };
                 let (bound, _) =
-                    self.within(visible, |binder| binder.query(query).and_then(|it| binder.settled(it)))?;
-                (bound.plan, Relation::of("", bound.outputs), alias)
+                    self.within(visible, |binder| binder.query(query).and_then(|it| binder.finalize(it)))?;
+                (bound.plan, Relation::new("", bound.outputs), alias)
             }
             Source::Function { call, alias, with_ordinality } => {
                 let bind = |binder: &mut Self| binder.function(call, alias.as_ref(), *with_ordinality);
@@ -49,14 +49,14 @@ impl Binder<'_> {
     }
 
     pub(super) fn scan(&mut self, name: &Name) -> Result<(Scan, Relation)> {
-        let origin = catalog::find(self.context, name).map_err(|error| self.placed(error, name.at))?;
+        let origin = catalog::find(self.context, name).map_err(|error| self.with_position(error, name.offset))?;
         let mut relation =
-            Relation { schema: Some(origin.schema().to_owned()), ..Relation::of(name.last(), Vec::new()) };
+            Relation { schema: Some(origin.schema().to_owned()), ..Relation::new(name.last(), Vec::new()) };
         let mut columns = Vec::new();
         for attribute in origin.attributes() {
-            let column = self.column(attribute.ty, attribute.modifier);
+            let column = self.new_column(attribute.ty, attribute.modifier);
             relation.key.extend(attribute.is_key.then_some(column.id));
-            relation.columns.push(Output::of(attribute.name, column));
+            relation.columns.push(Output::new(attribute.name, column));
             columns.push(column);
         }
         self.used.push((name.clone(), origin.clone()));
@@ -64,28 +64,28 @@ impl Binder<'_> {
     }
 
     fn function(&mut self, call: &Call, alias: Option<&Alias>, with_ordinality: bool) -> Result<(Plan, Relation)> {
-        let args = self.plainly("functions in FROM", |binder| binder.terms(&call.arguments))?;
+        let args = self.scalar_only("functions in FROM", |binder| binder.terms(&call.arguments))?;
         // `unnest(a, b)` is two calls side by side.
-        let each: Vec<_> =
+        let argument_lists: Vec<_> =
             if call.name == "unnest" { args.into_iter().map(|arg| vec![arg]).collect() } else { vec![args] };
-        let name = alias.filter(|_| each.len() == 1).map_or(&call.name, |alias| &alias.name);
+        let name = alias.filter(|_| argument_lists.len() == 1).map_or(&call.name, |alias| &alias.name);
         let (mut calls, mut outputs) = (Vec::new(), Vec::new());
-        for args in each {
+        for args in argument_lists {
             let (call, columns) = self.set_call(&call.name, args)?;
             calls.push(call);
             outputs.extend(columns);
         }
         outputs.iter_mut().filter(|output| output.name.is_empty()).for_each(|output| output.name.clone_from(name));
-        let number = with_ordinality.then(|| self.column(INT8, -1));
-        outputs.extend(number.map(|column| Output::of("ordinality", column)));
-        Ok((Plan::one_row().then(Node::Expand(calls, number)), Relation::of(&call.name, outputs)))
+        let ordinality = with_ordinality.then(|| self.new_column(INT8, -1));
+        outputs.extend(ordinality.map(|column| Output::new("ordinality", column)));
+        Ok((Plan::one_row().then(Node::Expand(calls, ordinality)), Relation::new(&call.name, outputs)))
     }
 
     fn join(&mut self, kind: JoinKind, sides: &[Source; 2], on: &JoinOn, before: &Scope) -> Result<(Plan, Scope)> {
         let (left, mut left_scope) = self.source(&sides[0], before)?;
         self.spend(before.columns.len() + left_scope.columns.len())?;
-        let (right, mut right_scope) = self.source(&sides[1], &before.clone().beside(left_scope.clone())?)?;
-        if matches!(kind, JoinKind::Right | JoinKind::Full) && right.free().iter().any(|id| left.has(*id)) {
+        let (right, mut right_scope) = self.source(&sides[1], &before.clone().concat(left_scope.clone())?)?;
+        if matches!(kind, JoinKind::Right | JoinKind::Full) && right.outer_refs().iter().any(|id| left.has(*id)) {
             return fail("42P10", "a lateral source needs an INNER or LEFT join");
         }
         let shared = match on {
@@ -101,7 +101,7 @@ impl Binder<'_> {
             let sides = [take_column(&mut left_scope, name)?, take_column(&mut right_scope, name)?];
             self.merge(kind, name, sides, &mut merged)?;
         }
-        let scope = Scope { relations: Vec::new(), columns: merged.outputs }.beside(left_scope)?.beside(right_scope)?;
+        let scope = Scope { relations: Vec::new(), columns: merged.outputs }.concat(left_scope)?.concat(right_scope)?;
         let condition = if let JoinOn::Condition(term) = on { Some(term) } else { None };
         let (mut conditions, scope) = self.within(scope, |binder| binder.conditions("JOIN conditions", condition))?;
         conditions.extend(merged.conditions);
@@ -120,11 +120,11 @@ impl Binder<'_> {
             _ => either.args[usize::from(kind == JoinKind::Right)].clone(),
         };
         let column = expr.column().unwrap_or_else(|| {
-            let column = self.column(expr.ty, expr.modifier);
+            let column = self.new_column(expr.ty, expr.modifier);
             merged.computed.push((column, expr));
             column
         });
-        merged.outputs.push(Output::of(name, column));
+        merged.outputs.push(Output::new(name, column));
         Ok(())
     }
 }

@@ -1,51 +1,51 @@
-//! `GROUP BY`: what a grouped query may read.
+//! `TRANSACTIONS_PER_SYNC BY`, and the rules for which columns a grouped query may read.
 
 use super::Binder;
 use super::calls::group_key;
 use super::scope::Scope;
 use crate::console::error::Result;
 use crate::console::sql::errors::fail;
-use crate::console::sql::expr::{Column, Expr, Ids};
+use crate::console::sql::expr::{Column, Expr, ColumnIds};
 use crate::console::sql::plan::{Node, Plan};
 
 pub struct Grouping {
-    /// Keys that are no plain columns.
+    /// The group keys that are not plain columns.
     computed: Vec<(Column, Expr)>,
-    /// The input's columns that have no one value in a group.
-    loose: Ids,
+    /// The input columns that may have several values within a group.
+    ungrouped: ColumnIds,
     scope: Scope,
 }
 
 impl Binder<'_> {
     pub(super) fn group(&mut self, input: Plan, keys: Vec<Expr>) -> Result<(Plan, Grouping)> {
         let scope = self.scopes.last().cloned().unwrap_or_default();
-        let mut loose: Ids = input.columns.iter().map(|column| column.id).collect();
-        let (mut computed, mut compared) = (Vec::new(), Vec::new());
+        let mut ungrouped: ColumnIds = input.columns.iter().map(|column| column.id).collect();
+        let (mut computed, mut group_keys) = (Vec::new(), Vec::new());
         for key in keys {
             let column = key.column().unwrap_or_else(|| {
-                let column = self.column(key.ty, key.modifier);
+                let column = self.new_column(key.ty, key.modifier);
                 computed.push((column, key));
                 column
             });
-            loose.remove(&column.id);
-            compared.push(group_key(column.into())?);
+            ungrouped.remove(&column.id);
+            group_keys.push(group_key(column.into())?);
         }
-        // A primary key settles its whole row.
+        // A primary key determines all other columns of its row.
         for relation in scope.relations.iter().filter(|relation| !relation.key.is_empty()) {
-            if relation.key.iter().all(|id| !loose.contains(id)) {
-                relation.columns.iter().filter_map(|it| it.expr.column()).for_each(|it| _ = loose.remove(&it.id));
+            if relation.key.iter().all(|id| !ungrouped.contains(id)) {
+                relation.columns.iter().filter_map(|it| it.expr.column()).for_each(|it| _ = ungrouped.remove(&it.id));
             }
         }
         let aggregates = std::mem::take(&mut self.collected.aggregates);
-        Ok((input.map(computed.clone()).then(Node::Group(compared, aggregates)), Grouping { computed, loose, scope }))
+        Ok((input.map(computed.clone()).then(Node::Group(group_keys, aggregates)), Grouping { computed, ungrouped, scope }))
     }
 }
 
 impl Grouping {
-    /// Makes an expression of the input's rows one of the groups.
-    pub fn adapt(&self, expr: &mut Expr) -> Result {
+    /// Rewrites an expression over the input rows to one over the groups. Fails if it reads an ungrouped column.
+    pub fn rewrite(&self, expr: &mut Expr) -> Result {
         *expr = self.with_keys(expr);
-        match expr.reads().intersection(&self.loose).next() {
+        match expr.reads().intersection(&self.ungrouped).next() {
             Some(id) => {
                 let name = self.scope.describe(*id);
                 let rule = "must appear in the GROUP BY clause or be used in an aggregate function";

@@ -1,4 +1,4 @@
-//! Gives names their meaning and expressions their types, as PostgreSQL does, and makes a plan of a statement.
+//! The binder: resolves names and types as PostgreSQL does, and builds a statement's plan.
 
 mod calls;
 mod coerce;
@@ -38,10 +38,10 @@ pub struct Bound {
     pub outputs: Vec<Output>,
 }
 
-/// The calls of one `SELECT` that are computed by operators of their own.
+/// The aggregate, window and set-returning calls of one `SELECT`, which separate operators compute.
 #[derive(Default)]
 struct Collected {
-    /// The clause that is being read, if it may have none of them.
+    /// The clause that is being bound, if it does not allow such calls.
     forbidden_in: Option<&'static str>,
     aggregates: Vec<(Column, Aggregate)>,
     windows: Vec<Window>,
@@ -52,14 +52,14 @@ struct Collected {
 pub struct Binder<'a> {
     text: &'a str,
     context: &'a dyn Context,
-    /// Constants are read in it.
+    /// The time zone in which constants are parsed.
     pub zone: Zone,
     pub parameters: Vec<Type>,
-    /// The relations that the statement names.
+    /// The relations that the statement references.
     pub used: Vec<(syntax::Name, Origin)>,
-    /// From the outermost query.
+    /// The enclosing scopes, outermost first.
     scopes: Vec<Scope>,
-    commons: Vec<query::Common>,
+    ctes: Vec<query::Cte>,
     collected: Collected,
     volatile_calls: usize,
     next_id: u32,
@@ -76,7 +76,7 @@ impl<'a> Binder<'a> {
             parameters,
             used: Vec::new(),
             scopes: Vec::new(),
-            commons: Vec::new(),
+            ctes: Vec::new(),
             collected: Collected { forbidden_in: Some("this place"), ..Collected::default() },
             volatile_calls: 0,
             next_id: 0,
@@ -85,32 +85,32 @@ impl<'a> Binder<'a> {
         }
     }
 
-    fn id(&mut self) -> u32 {
+    fn new_id(&mut self) -> u32 {
         self.next_id += 1;
         self.next_id
     }
 
-    fn column(&mut self, ty: Type, modifier: i32) -> Column {
-        Column { id: self.id(), ty, modifier }
+    fn new_column(&mut self, ty: Type, modifier: i32) -> Column {
+        Column { id: self.new_id(), ty, modifier }
     }
 
-    /// `WITH` can make a plan far larger and deeper than its statement.
+    /// Charges nodes to the statement's budget. `WITH` can make a plan far larger and deeper than the statement's text.
     fn spend(&mut self, nodes: usize) -> Result {
-        self.nodes_left.checked_sub(nodes).map_or_else(too_complex, |left| {
-            self.nodes_left = left;
+        self.nodes_left.checked_sub(nodes).map_or_else(too_complex, |remaining| {
+            self.nodes_left = remaining;
             Ok(())
         })
     }
 
-    /// A large one counts as many nodes.
+    /// Creates a constant. A large one is charged as many nodes.
     fn constant(&mut self, ty: Type, value: Value) -> Result<Expr> {
         self.spend(value.bytes() / 64).map(|()| Expr::constant(ty, value))
     }
 
     fn nested<T>(&mut self, bind: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
         self.spend(1)?;
-        let Some(left) = self.depth_left.checked_sub(1) else { return too_complex() };
-        self.depth_left = left;
+        let Some(remaining) = self.depth_left.checked_sub(1) else { return too_complex() };
+        self.depth_left = remaining;
         let bound = bind(self);
         self.depth_left += 1;
         bound
@@ -122,15 +122,15 @@ impl<'a> Binder<'a> {
         Ok((bound, self.scopes.pop().unwrap_or_default()))
     }
 
-    /// Reads a clause that may have no aggregates, window functions or functions with several rows.
-    fn plainly<T>(&mut self, clause: &'static str, bind: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
+    /// Binds a clause that does not allow aggregates, window functions or set-returning functions.
+    fn scalar_only<T>(&mut self, clause: &'static str, bind: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
         let outer = self.collected.forbidden_in.replace(clause);
         let bound = bind(self);
         self.collected.forbidden_in = outer;
         bound
     }
 
-    fn placed(&self, error: SqlError, at: usize) -> SqlError {
-        SqlError { position: self.text.get(..at).map(|before| before.chars().count() + 1), ..error }
+    fn with_position(&self, error: SqlError, offset: usize) -> SqlError {
+        SqlError { position: self.text.get(..offset).map(|before| before.chars().count() + 1), ..error }
     }
 }

@@ -1,27 +1,27 @@
-//! Whole queries: `WITH`, `VALUES`, operations on sets, and limits.
+//! Binds complete queries: `WITH`, `VALUES`, set operations and limits.
 
 use super::calls::{group_key, sort_key};
 use super::coerce::{common_modifier, common_type};
 use super::scope::Relation;
 use super::{Binder, Bound, Output};
 use crate::console::error::Result;
-use crate::console::sql::errors::{fail, refuse};
+use crate::console::sql::errors::{fail, unsupported};
 use crate::console::sql::expr::{Column, Expr, Op};
-use crate::console::sql::functions::Fold;
+use crate::console::sql::functions::AggregateKind;
 use crate::console::sql::plan::{Aggregate, Node, Plan};
 use crate::console::sql::syntax::{self, Body, Name, Order, Query, SetOperation, Term};
 use crate::console::sql::types::{BOOL, INT8, TEXT, Value};
 use crate::limits::SQL_COLUMNS_MAX;
 use std::sync::Arc;
 
-/// A query of a `WITH` clause. It is planned anew wherever it is named.
+/// A common table expression from a `WITH` clause. It is planned again at each reference.
 #[derive(Clone)]
-pub struct Common {
-    written: Arc<syntax::Common>,
-    /// How many scopes it sees.
+pub struct Cte {
+    definition: Arc<syntax::Cte>,
+    /// The number of scopes that are visible to it.
     scopes: usize,
     is_used: bool,
-    /// Within its own recursive part: what stands for the last round's rows.
+    /// While its recursive term is being bound: the ID and columns of the work table.
     work: Option<(u32, Vec<Output>)>,
 }
 
@@ -43,7 +43,7 @@ impl Binder<'_> {
             };
             if query.limit.is_some() || query.offset.is_some() {
                 let bounds =
-                    [binder.bound("LIMIT", query.limit.as_ref())?, binder.bound("OFFSET", query.offset.as_ref())?];
+                    [binder.limit_term("LIMIT", query.limit.as_ref())?, binder.limit_term("OFFSET", query.offset.as_ref())?];
                 bound.plan = bound.plan.then(Node::Limit(bounds));
             }
             binder.spend(bound.plan.columns.len())?;
@@ -51,21 +51,21 @@ impl Binder<'_> {
         })
     }
 
-    fn bound(&mut self, clause: &'static str, term: Option<&Term>) -> Result<Expr> {
+    fn limit_term(&mut self, clause: &'static str, term: Option<&Term>) -> Result<Expr> {
         term.map_or(Ok(Expr::constant(INT8, Value::Null)), |it| {
-            self.plainly(clause, |binder| binder.argument_of(clause, it, INT8))
+            self.scalar_only(clause, |binder| binder.argument_of(clause, it, INT8))
         })
     }
 
-    /// With a type for every column.
-    pub fn settled(&mut self, mut bound: Bound) -> Result<Bound> {
+    /// Gives every output a type (text if unknown), and makes it a column of the plan.
+    pub fn finalize(&mut self, mut bound: Bound) -> Result<Bound> {
         for output in &mut bound.outputs {
-            output.expr = self.typed(output.expr.clone(), TEXT)?;
+            output.expr = self.resolve_unknown(output.expr.clone(), TEXT)?;
         }
-        Ok(self.computed(bound))
+        Ok(self.compute_outputs(bound))
     }
 
-    pub fn computed(&mut self, Bound { plan, mut outputs }: Bound) -> Bound {
+    pub fn compute_outputs(&mut self, Bound { plan, mut outputs }: Bound) -> Bound {
         Bound { plan: self.compute(plan, outputs.iter_mut().map(|output| &mut output.expr)), outputs }
     }
 
@@ -73,10 +73,10 @@ impl Binder<'_> {
         if order.is_empty() {
             return Ok(bound);
         }
-        let Bound { plan, mut outputs } = self.settled(bound)?;
-        let (keys, _) = self.within(Relation::of("", outputs.clone()).into(), |binder| {
+        let Bound { plan, mut outputs } = self.finalize(bound)?;
+        let (keys, _) = self.within(Relation::new("", outputs.clone()).into(), |binder| {
             let key = |it: &Order| {
-                sort_key(binder.plainly("ORDER BY", |inner| inner.order_term(&it.term, &mut outputs))?, it)
+                sort_key(binder.scalar_only("ORDER BY", |inner| inner.order_term(&it.term, &mut outputs))?, it)
             };
             order.iter().map(key).collect()
         })?;
@@ -85,27 +85,27 @@ impl Binder<'_> {
 
     fn values(&mut self, rows: &[Vec<Term>]) -> Result<Bound> {
         let rows: Vec<_> =
-            self.plainly("VALUES", |binder| rows.iter().map(|row| binder.terms(row)).collect::<Result<_>>())?;
+            self.scalar_only("VALUES", |binder| rows.iter().map(|row| binder.terms(row)).collect::<Result<_>>())?;
         let width = rows.first().map_or(0, Vec::len);
         if width > SQL_COLUMNS_MAX || rows.iter().any(|row| row.len() != width) {
             return fail("42601", format!("VALUES lists must all be the same length, of at most {SQL_COLUMNS_MAX}"));
         }
         let column =
-            |at| self.common_column("VALUES", &rows.iter().map(|row: &Vec<Expr>| &row[at]).collect::<Vec<_>>());
+            |index| self.common_column("VALUES", &rows.iter().map(|row: &Vec<Expr>| &row[index]).collect::<Vec<_>>());
         let columns = (0..width).map(column).collect::<Result<Vec<_>>>()?;
         let convert = |row: Vec<Expr>| row.into_iter().zip(&columns).map(|(it, to)| self.convert(it, to.ty)).collect();
         let rows = rows.into_iter().map(convert).collect::<Result<_>>()?;
         let outputs =
-            (1..).zip(&columns).map(|(number, column)| Output::of(format!("column{number}"), *column)).collect();
+            (1..).zip(&columns).map(|(number, column)| Output::new(format!("column{number}"), *column)).collect();
         Ok(Bound { plan: Plan::new(Node::Values(columns, rows), Vec::new()), outputs })
     }
 
-    fn common_column(&mut self, place: &str, exprs: &[&Expr]) -> Result<Column> {
-        let ty = common_type(place, exprs.iter().map(|expr| expr.ty))?;
-        Ok(self.column(ty, common_modifier(ty, exprs.iter().copied())))
+    fn common_column(&mut self, construct: &str, exprs: &[&Expr]) -> Result<Column> {
+        let ty = common_type(construct, exprs.iter().map(|expr| expr.ty))?;
+        Ok(self.new_column(ty, common_modifier(ty, exprs.iter().copied())))
     }
 
-    /// Gives the results of two queries the same columns.
+    /// Converts the results of two queries to the same columns.
     fn align(&mut self, sides: [Bound; 2]) -> Result<([Plan; 2], Vec<Column>, Vec<Output>)> {
         let [left, right] = sides;
         if left.outputs.len() != right.outputs.len() {
@@ -117,7 +117,7 @@ impl Binder<'_> {
             maps[0].push((column, self.convert(first.expr, column.ty)?));
             maps[1].push((column, self.convert(second.expr, column.ty)?));
             columns.push(column);
-            outputs.push(Output::of(first.name, column));
+            outputs.push(Output::new(first.name, column));
         }
         let [first, second] = maps;
         Ok(([left.plan.map(first), right.plan.map(second)], columns, outputs))
@@ -130,25 +130,25 @@ impl Binder<'_> {
             (SetOperation::Union, false) => {
                 Plan::new(Node::Union, plans.into()).then(Node::Group(keys_of(&outputs)?, Vec::new()))
             }
-            _ => self.counted(operation, all, plans, keys_of(&outputs)?)?,
+            _ => self.intersect_or_except(operation, all, plans, keys_of(&outputs)?)?,
         };
         Ok(Bound { plan, outputs })
     }
 
-    /// `INTERSECT` and `EXCEPT` count how often each side has a row.
-    fn counted(
+    /// Plans `INTERSECT` or `EXCEPT` by counting how often each row occurs on each side.
+    fn intersect_or_except(
         &mut self,
         operation: SetOperation,
         all: bool,
         [left, right]: [Plan; 2],
         keys: Vec<Expr>,
     ) -> Result<Plan> {
-        let is_left = self.column(BOOL, -1);
+        let is_left = self.new_column(BOOL, -1);
         let marked =
-            [(left, true), (right, false)].map(|(plan, mark)| plan.map(vec![(is_left, Expr::constant(BOOL, mark))]));
-        let counts = [true, false].map(|mark| {
-            let filter = Some(Expr::test(Op::Is(Some(mark)), [is_left.into()]));
-            (self.column(INT8, -1), Aggregate { filter, ..Aggregate::of(Fold::Count, Vec::new()) })
+            [(left, true), (right, false)].map(|(plan, flag)| plan.map(vec![(is_left, Expr::constant(BOOL, flag))]));
+        let counts = [true, false].map(|flag| {
+            let filter = Some(Expr::predicate(Op::Is(Some(flag)), [is_left.into()]));
+            (self.new_column(INT8, -1), Aggregate { filter, ..Aggregate::new(AggregateKind::Count, Vec::new()) })
         });
         let (one, least) = (Expr::constant(INT8, 1), Op::Extreme(std::cmp::Ordering::Less));
         let (mut left, right) = (Expr::from(counts[0].0), Expr::from(counts[1].0));
@@ -167,65 +167,65 @@ impl Binder<'_> {
 
     pub(super) fn with<T>(
         &mut self,
-        with: &[Arc<syntax::Common>],
+        with: &[Arc<syntax::Cte>],
         bind: impl FnOnce(&mut Self) -> Result<T>,
     ) -> Result<T> {
         let mut names = std::collections::HashSet::new();
-        if let Some(twice) = with.iter().find(|common| !names.insert(&common.alias.name)) {
-            return fail("42712", format!("WITH query name \"{}\" specified more than once", twice.alias.name));
+        if let Some(duplicate) = with.iter().find(|cte| !names.insert(&cte.alias.name)) {
+            return fail("42712", format!("WITH query name \"{}\" specified more than once", duplicate.alias.name));
         }
-        let (known, scopes) = (self.commons.len(), self.scopes.len());
-        self.commons.extend(with.iter().map(|it| Common { written: it.clone(), scopes, is_used: false, work: None }));
+        let (outer_ctes, scopes) = (self.ctes.len(), self.scopes.len());
+        self.ctes.extend(with.iter().map(|it| Cte { definition: it.clone(), scopes, is_used: false, work: None }));
         let bound = self.nested(bind)?;
-        self.commons.truncate(known);
+        self.ctes.truncate(outer_ctes);
         Ok(bound)
     }
 
-    pub(super) fn common_named(&mut self, name: &Name) -> Result<Option<(Plan, Relation)>> {
-        let is_meant = |common: &Common| name.parts.len() == 1 && common.written.alias.name == name.last();
-        self.spend(self.commons.len() / 16)?;
-        let Some(index) = self.commons.iter().rposition(is_meant) else { return Ok(None) };
-        let common = self.commons[index].clone();
-        self.commons[index].is_used = true;
-        let bound = match &common.work {
-            Some((work, outputs)) => self.last_round(*work, outputs),
-            None => self.expand(index, &common)?,
+    pub(super) fn cte_named(&mut self, name: &Name) -> Result<Option<(Plan, Relation)>> {
+        let has_name = |cte: &Cte| name.parts.len() == 1 && cte.definition.alias.name == name.last();
+        self.spend(self.ctes.len() / 16)?;
+        let Some(index) = self.ctes.iter().rposition(has_name) else { return Ok(None) };
+        let cte = self.ctes[index].clone();
+        self.ctes[index].is_used = true;
+        let bound = match &cte.work {
+            Some((work, outputs)) => self.work_table(*work, outputs),
+            None => self.expand(index, &cte)?,
         };
-        Ok(Some((bound.plan, Relation::of("", bound.outputs).renamed(Some(&common.written.alias))?)))
+        Ok(Some((bound.plan, Relation::new("", bound.outputs).renamed(Some(&cte.definition.alias))?)))
     }
 
-    fn last_round(&mut self, work: u32, outputs: &[Output]) -> Bound {
-        let columns: Vec<_> = outputs.iter().map(|it| self.column(it.expr.ty, it.expr.modifier)).collect();
-        let outputs = outputs.iter().zip(&columns).map(|(output, column)| Output::of(&output.name, *column)).collect();
-        Bound { plan: Plan::new(Node::Work(work, columns), Vec::new()), outputs }
+    fn work_table(&mut self, work: u32, outputs: &[Output]) -> Bound {
+        let columns: Vec<_> = outputs.iter().map(|it| self.new_column(it.expr.ty, it.expr.modifier)).collect();
+        let outputs = outputs.iter().zip(&columns).map(|(output, column)| Output::new(&output.name, *column)).collect();
+        Bound { plan: Plan::new(Node::WorkTable(work, columns), Vec::new()), outputs }
     }
 
-    /// Plans it with only what it could see where it was written.
-    fn expand(&mut self, index: usize, common: &Common) -> Result<Bound> {
-        let hidden = (self.scopes.split_off(common.scopes), self.commons.split_off(index));
+    /// Plans a CTE, with only the names that were visible where it was defined.
+    fn expand(&mut self, index: usize, cte: &Cte) -> Result<Bound> {
+        let hidden = (self.scopes.split_off(cte.scopes), self.ctes.split_off(index));
         let volatile_calls = self.volatile_calls;
-        let bound = match self.recursive(common)? {
+        let bound = match self.recursive(cte)? {
             Some(bound) => bound,
-            None => self.query(&common.written.query).and_then(|bound| self.settled(bound))?,
+            None => self.query(&cte.definition.query).and_then(|bound| self.finalize(bound))?,
         };
         self.scopes.extend(hidden.0);
-        self.commons.extend(hidden.1);
-        if common.is_used && self.volatile_calls > volatile_calls {
-            return refuse("naming a WITH query twice that calls random() or its like");
+        self.ctes.extend(hidden.1);
+        if cte.is_used && self.volatile_calls > volatile_calls {
+            return unsupported("naming a WITH query twice that calls random() or its like");
         }
         Ok(bound)
     }
 
-    fn recursive(&mut self, common: &Common) -> Result<Option<Bound>> {
-        let query = &common.written.query;
+    fn recursive(&mut self, cte: &Cte) -> Result<Option<Bound>> {
+        let query = &cte.definition.query;
         let Body::Set { operation: SetOperation::Union, all, sides } = &query.body else { return Ok(None) };
-        if !common.written.is_recursive || !query.is_bare() {
+        if !cte.definition.is_recursive || !query.is_bare() {
             return Ok(None);
         }
-        let (work, seed) = (self.id(), self.query(&sides[0]).and_then(|bound| self.settled(bound))?);
-        self.commons.push(Common { work: Some((work, seed.outputs.clone())), is_used: false, ..common.clone() });
+        let (work, seed) = (self.new_id(), self.query(&sides[0]).and_then(|bound| self.finalize(bound))?);
+        self.ctes.push(Cte { work: Some((work, seed.outputs.clone())), is_used: false, ..cte.clone() });
         let step = self.query(&sides[1])?;
-        if !self.commons.pop().is_some_and(|own| own.is_used) {
+        if !self.ctes.pop().is_some_and(|inner| inner.is_used) {
             return self.combine(SetOperation::Union, *all, [seed, step]).map(Some);
         }
         let types: Vec<_> = seed.outputs.iter().map(|output| output.expr.ty).collect();

@@ -1,36 +1,36 @@
-//! The names that an expression can see.
+//! Scopes: the names that are visible to an expression.
 
 use super::{Binder, Output};
 use crate::console::error::{Result, SqlError};
-use crate::console::sql::errors::{fail, refuse};
+use crate::console::sql::errors::{fail, unsupported};
 use crate::console::sql::expr::{Column, Expr};
 use crate::console::sql::syntax::{Alias, Name};
 
 #[derive(Clone)]
 pub struct Relation {
     pub name: String,
-    /// Of a table without an alias.
+    /// The schema, for a table without an alias.
     pub schema: Option<String>,
     pub columns: Vec<Output>,
-    /// The columns of its primary key.
+    /// The IDs of its primary key columns.
     pub key: Vec<u32>,
 }
 
 #[derive(Clone, Default)]
 pub struct Scope {
     pub relations: Vec<Relation>,
-    /// Those that need no qualifier, in the order of `*`.
+    /// The columns that can be named without a qualifier, in the order of `*`.
     pub columns: Vec<Output>,
 }
 
 impl Output {
-    pub fn of(name: impl Into<String>, column: Column) -> Self {
+    pub fn new(name: impl Into<String>, column: Column) -> Self {
         Self { name: name.into(), expr: column.into() }
     }
 }
 
 impl Relation {
-    pub fn of(name: &str, columns: Vec<Output>) -> Self {
+    pub fn new(name: &str, columns: Vec<Output>) -> Self {
         Self { name: name.to_owned(), schema: None, columns, key: Vec::new() }
     }
 
@@ -58,10 +58,10 @@ impl From<Relation> for Scope {
 }
 
 impl Scope {
-    pub fn beside(mut self, other: Self) -> Result<Self> {
+    pub fn concat(mut self, other: Self) -> Result<Self> {
         for new in &other.relations {
-            let is_apart = |old: &Relation| old.schema.is_some() && new.schema.is_some() && old.schema != new.schema;
-            if !new.name.is_empty() && self.relations.iter().any(|old| old.name == new.name && !is_apart(old)) {
+            let is_other_schema = |old: &Relation| old.schema.is_some() && new.schema.is_some() && old.schema != new.schema;
+            if !new.name.is_empty() && self.relations.iter().any(|old| old.name == new.name && !is_other_schema(old)) {
                 return fail("42712", format!("table name \"{}\" specified more than once", new.name));
             }
         }
@@ -70,7 +70,7 @@ impl Scope {
         Ok(self)
     }
 
-    /// How a message names a column.
+    /// Returns a column's qualified name, for error messages.
     pub fn describe(&self, id: u32) -> String {
         let all = self.relations.iter().flat_map(|table| table.columns.iter().map(move |column| (table, column)));
         let mut named = all.filter(|(_, column)| column.expr.column().is_some_and(|column| column.id == id));
@@ -78,7 +78,7 @@ impl Scope {
     }
 }
 
-/// The only one of this name.
+/// Finds the column with this name. Fails if the name is ambiguous.
 pub fn named<'a>(columns: &'a [Output], name: &str) -> Result<Option<&'a Output>> {
     let mut found = columns.iter().filter(|column| column.name == name);
     match found.next() {
@@ -104,7 +104,7 @@ impl Binder<'_> {
     }
 
     pub(super) fn column_named(&self, name: &Name) -> Result<Expr> {
-        self.find_column(name).map_err(|error| self.placed(error, name.at))
+        self.find_column(name).map_err(|error| self.with_position(error, name.offset))
     }
 
     fn find_column(&self, name: &Name) -> Result<Expr> {
@@ -115,7 +115,7 @@ impl Binder<'_> {
         };
         match found {
             Some(column) => Ok(column.expr.clone()),
-            None if self.relation(&name.parts).is_ok() => refuse("a whole row as one value"),
+            None if self.relation(&name.parts).is_ok() => unsupported("a whole row as one value"),
             None if qualifiers.is_empty() => fail("42703", format!("column \"{name}\" does not exist")),
             None => fail("42703", format!("column {name} does not exist")),
         }
@@ -123,7 +123,7 @@ impl Binder<'_> {
 
     pub(super) fn star(&self, name: &Name) -> Result<Vec<Output>> {
         if !name.parts.is_empty() {
-            return Ok(self.relation(&name.parts).map_err(|error| self.placed(error, name.at))?.columns.clone());
+            return Ok(self.relation(&name.parts).map_err(|error| self.with_position(error, name.offset))?.columns.clone());
         }
         let scope = self.scopes.last().filter(|scope| !scope.relations.is_empty());
         let columns = scope.map(|scope| scope.columns.clone());

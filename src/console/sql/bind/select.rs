@@ -1,17 +1,17 @@
-//! One `SELECT`, from its sources to its order.
+//! Binds one `SELECT`, from `FROM` to `ORDER BY`.
 
 use super::calls::{group_key, sort_key};
 use super::scope::{Scope, named};
 use super::{Binder, Bound, Collected, Output};
 use crate::console::error::Result;
 use crate::console::sql::errors::fail;
-use crate::console::sql::expr::{Column, Expr, Use};
+use crate::console::sql::expr::{Column, Expr, SubqueryKind};
 use crate::console::sql::plan::{Node, Plan, SortKey};
 use crate::console::sql::syntax::{Order, Select, Target, Term};
 use crate::console::sql::types::{BOOL, TEXT, UNKNOWN};
 use crate::limits::SQL_COLUMNS_MAX;
 
-/// The clauses that are computed of each row or group.
+/// The clauses that are evaluated for each row or group.
 struct Lists {
     outputs: Vec<Output>,
     order: Vec<Expr>,
@@ -19,7 +19,7 @@ struct Lists {
     having: Vec<Expr>,
 }
 
-/// What PostgreSQL calls a column, and whether a cast keeps that name.
+/// Returns the name that PostgreSQL gives an output column, and whether a cast keeps that name.
 fn name_of(term: &Term) -> Option<(&str, bool)> {
     match term {
         Term::Column(name) => Some((name.last(), true)),
@@ -62,18 +62,18 @@ impl Binder<'_> {
         if !(keys.is_empty() && self.collected.aggregates.is_empty() && select.having.is_none()) {
             let (grouped, grouping) = self.group(plan, keys)?;
             let Collected { windows, sets, .. } = &mut self.collected;
-            let of_windows = windows.iter_mut().flat_map(|it| {
+            let window_exprs = windows.iter_mut().flat_map(|it| {
                 let keys = it.order.iter_mut().map(|order| &mut order.key);
                 it.call.args.iter_mut().chain(&mut it.call.filter).chain(&mut it.partition).chain(keys)
             });
-            let of_sets = sets.iter_mut().flat_map(|call| &mut call.args);
+            let set_exprs = sets.iter_mut().flat_map(|call| &mut call.args);
             let listed =
                 lists.outputs.iter_mut().map(|it| &mut it.expr).chain(&mut lists.order).chain(&mut lists.distinct);
             listed
                 .chain(&mut lists.having)
-                .chain(of_windows)
-                .chain(of_sets)
-                .try_for_each(|expr| grouping.adapt(expr))?;
+                .chain(window_exprs)
+                .chain(set_exprs)
+                .try_for_each(|expr| grouping.rewrite(expr))?;
             plan = grouped.filter(std::mem::take(&mut lists.having));
         }
         let plan = self.windows_and_sets(plan);
@@ -99,7 +99,7 @@ impl Binder<'_> {
         for Target { term, alias } in targets {
             match term {
                 Term::Star(name) => outputs.extend(self.star(name)?),
-                Term::Subquery(query) if alias.is_none() => outputs.push(self.query_as_value(query, Use::Scalar)?),
+                Term::Subquery(query) if alias.is_none() => outputs.push(self.query_as_value(query, SubqueryKind::Scalar)?),
                 _ => {
                     let name = alias.as_deref().or(name_of(term).map(|(name, _)| name)).unwrap_or("?column?");
                     outputs.push(Output { name: name.to_owned(), expr: self.term(term)? });
@@ -112,11 +112,11 @@ impl Binder<'_> {
         Ok(outputs)
     }
 
-    /// A number or a name means a column of the result.
+    /// Binds an `ORDER BY` term. A number or a bare name refers to an output column.
     pub(super) fn order_term(&mut self, term: &Term, outputs: &mut [Output]) -> Result<Expr> {
         let index = match term {
             Term::Number(digits) => match digits.parse::<usize>() {
-                Ok(place) if (1..=outputs.len()).contains(&place) => Some(place - 1),
+                Ok(position) if (1..=outputs.len()).contains(&position) => Some(position - 1),
                 _ => return fail("42P10", format!("position {digits} is not in select list")),
             },
             Term::String(_) | Term::Null => return fail("42601", "non-integer constant in ORDER BY or GROUP BY"),
@@ -125,17 +125,17 @@ impl Binder<'_> {
             }
             _ => None,
         };
-        let Some(index) = index else { return self.term(term).and_then(|expr| self.typed(expr, TEXT)) };
+        let Some(index) = index else { return self.term(term).and_then(|expr| self.resolve_unknown(expr, TEXT)) };
         self.spend(outputs[index].expr.size())?;
-        outputs[index].expr = self.typed(outputs[index].expr.clone(), TEXT)?;
+        outputs[index].expr = self.resolve_unknown(outputs[index].expr.clone(), TEXT)?;
         Ok(outputs[index].expr.clone())
     }
 
-    /// Here a column of the input goes before one of the result.
+    /// Binds a `TRANSACTIONS_PER_SYNC BY` term. Here an input column takes precedence over an output column of the same name.
     fn group_term(&mut self, term: &Term, outputs: &mut [Output]) -> Result<Expr> {
         let is_input = |name: &str| self.scopes.last().is_some_and(|it| it.columns.iter().any(|it| it.name == name));
         let outputs = if matches!(term, Term::Column(name) if is_input(name.last())) { &mut [] } else { outputs };
-        let key = self.plainly("GROUP BY", |binder| binder.order_term(term, outputs))?;
+        let key = self.scalar_only("GROUP BY", |binder| binder.order_term(term, outputs))?;
         let Collected { aggregates, windows, sets, .. } = &self.collected;
         let later = aggregates.iter().map(|it| it.0).chain(windows.iter().map(|it| it.column));
         if key.reads_any(&later.chain(sets.iter().flat_map(|it| it.columns.clone())).collect::<Vec<_>>()) {
@@ -149,7 +149,7 @@ impl Binder<'_> {
         for window in std::mem::take(&mut self.collected.windows) {
             let keys = window.partition.iter().cloned().map(SortKey::ascending).chain(window.order.iter().cloned());
             let keys: Vec<_> = keys.collect();
-            // Windows of one order must see equal rows in the same sequence.
+            // Windows with the same ordering must see peer rows in the same order.
             if !sorted_by.starts_with(&keys) {
                 plan = plan.sort(keys.clone());
                 sorted_by = keys;
@@ -160,11 +160,11 @@ impl Binder<'_> {
         if sets.is_empty() { plan } else { plan.then(Node::Expand(sets, None)) }
     }
 
-    /// Makes each a column of the plan.
+    /// Adds each expression to the plan as a column, and replaces it with a reference to that column.
     pub(super) fn compute<'e>(&mut self, plan: Plan, exprs: impl Iterator<Item = &'e mut Expr>) -> Plan {
         let mut computed: Vec<(Column, Expr)> = Vec::new();
         for expr in exprs.filter(|expr| expr.ty != UNKNOWN && !expr.column().is_some_and(|it| plan.has(it.id))) {
-            let column = self.column(expr.ty, expr.modifier);
+            let column = self.new_column(expr.ty, expr.modifier);
             computed.push((column, std::mem::replace(expr, column.into())));
         }
         plan.map(computed)
@@ -173,18 +173,18 @@ impl Binder<'_> {
     fn finish(&mut self, plan: Plan, mut lists: Lists, order: &[Order], distinct: Option<&[Term]>) -> Result<Bound> {
         let is_plain_distinct = distinct.is_some_and(<[_]>::is_empty);
         if is_plain_distinct {
-            lists.outputs.iter_mut().try_for_each(|it| self.typed(it.expr.clone(), TEXT).map(|expr| it.expr = expr))?;
+            lists.outputs.iter_mut().try_for_each(|it| self.resolve_unknown(it.expr.clone(), TEXT).map(|expr| it.expr = expr))?;
             lists.distinct = lists.outputs.iter().map(|output| output.expr.clone()).collect();
         }
         let leading = if is_plain_distinct { lists.order.len() } else { lists.distinct.len() };
         if !lists.order.iter().take(leading).all(|key| lists.distinct.contains(key)) {
             return fail("42P10", "the expressions of SELECT DISTINCT must match the first ones of ORDER BY");
         }
-        let written: Vec<_> = lists.outputs.iter().map(|output| output.expr.clone()).collect();
+        let originals: Vec<_> = lists.outputs.iter().map(|output| output.expr.clone()).collect();
         let mut plan = self.compute(plan, lists.outputs.iter_mut().map(|output| &mut output.expr));
-        // What is in the result is not computed again: `random()` would differ.
+        // Reuse output expressions instead of computing them again: `random()` would give a different value.
         let reused =
-            |key: Expr| written.iter().position(|it| *it == key).map_or(key, |at| lists.outputs[at].expr.clone());
+            |key: Expr| originals.iter().position(|it| *it == key).map_or(key, |index| lists.outputs[index].expr.clone());
         let sort = lists.order.into_iter().zip(order).map(|(key, order)| sort_key(reused(key), order));
         let sort = sort.collect::<Result<_>>()?;
         let group =

@@ -1,26 +1,26 @@
-//! Expressions.
+//! Binds expressions.
 
 use super::{Binder, Bound, Output};
 use crate::console::error::Result;
-use crate::console::sql::errors::{fail, refuse};
-use crate::console::sql::expr::{Expr, Op, Subquery, Use};
-use crate::console::sql::optimise::optimise;
+use crate::console::sql::errors::{fail, unsupported};
+use crate::console::sql::expr::{Expr, Op, Subquery, SubqueryKind};
+use crate::console::sql::optimize::optimize;
 use crate::console::sql::plan::Plan;
 use crate::console::sql::syntax::{Query, Term, TypeName};
 use crate::console::sql::types::numeric::Numeric;
 use crate::console::sql::types::{BOOL, INT4, INT8, NUMERIC, TEXT, Type, UNKNOWN, Value, modifier};
 use std::sync::Arc;
 
-/// All of them order by bytes.
+/// The supported collations, all of which sort by bytes.
 const COLLATIONS: [&str; 4] = ["default", "C", "POSIX", "ucs_basic"];
 
-pub fn subquery(purpose: Use, plan: Plan, output: Expr) -> Op {
-    let plan = optimise(plan, output.reads());
-    Op::Subquery(purpose, Arc::new(Subquery { free: plan.free(), plan, output }))
+pub fn subquery(kind: SubqueryKind, plan: Plan, output: Expr) -> Op {
+    let plan = optimize(plan, output.reads());
+    Op::Subquery(kind, Arc::new(Subquery { outer_refs: plan.outer_refs(), plan, output }))
 }
 
 pub fn array_of(element: Type) -> Result<Type> {
-    element.array().map_or_else(|| refuse(format_args!("arrays of {element}")), Ok)
+    element.array().map_or_else(|| unsupported(format_args!("arrays of {element}")), Ok)
 }
 
 fn number(digits: &str) -> Result<(Type, Value)> {
@@ -47,45 +47,45 @@ impl Binder<'_> {
             Term::String(text) => self.constant(UNKNOWN, text.as_str().into()),
             Term::Parameter(index) => Ok(self.parameter(*index)),
             Term::Column(name) => self.column_named(name),
-            Term::Operator(operator, operands) => self.operator(operator, operands),
+            Term::Operator(operator, operands) => self.bind_operator(operator, operands),
             Term::And(terms) => self.logic("AND", Op::And, terms),
             Term::Or(terms) => self.logic("OR", Op::Or, terms),
             Term::Not(term) => self.logic("NOT", Op::Not, std::slice::from_ref(term)),
             Term::Is(term, Some(truth)) => self.logic("IS", Op::Is(Some(*truth)), std::slice::from_ref(term)),
-            Term::Is(term, None) => self.term(term).map(|expr| Expr::test(Op::Is(None), [expr])),
-            Term::IsDistinct(sides) => self.operator("IS DISTINCT FROM", &sides[..]),
+            Term::Is(term, None) => self.term(term).map(|expr| Expr::predicate(Op::Is(None), [expr])),
+            Term::IsDistinct(sides) => self.bind_operator("IS DISTINCT FROM", &sides[..]),
             Term::Between(terms) => self.between(terms),
             Term::In(value, items) => self.in_list(value, items),
             Term::Any { operator, sides, all } => self.any(operator, sides, *all),
             Term::Case { operand, branches, otherwise } => {
                 self.case(operand.as_deref(), branches, otherwise.as_deref())
             }
-            Term::Cast(term, type_name) => self.written_cast(term, type_name),
-            Term::Call(call) => self.written_call(call),
-            Term::Subquery(query) => self.query_as_value(query, Use::Scalar).map(|output| output.expr),
-            Term::ArrayOf(query) => self.query_as_value(query, Use::Array).map(|output| output.expr),
+            Term::Cast(term, type_name) => self.explicit_cast(term, type_name),
+            Term::Call(call) => self.explicit_call(call),
+            Term::Subquery(query) => self.query_as_value(query, SubqueryKind::Scalar).map(|output| output.expr),
+            Term::ArrayOf(query) => self.query_as_value(query, SubqueryKind::Array).map(|output| output.expr),
             Term::Exists(query) => self.exists(query),
             Term::Array(elements) => self.array(elements),
             Term::Element(sides) => self.element(sides),
             Term::Field(record, field) => self.field(record, field),
             Term::Collate(term, name) if COLLATIONS.contains(&name.as_str()) => self.term(term),
             Term::Collate(_, name) => {
-                refuse(format_args!("the collation \"{name}\": texts are ordered by their bytes"))
+                unsupported(format_args!("the collation \"{name}\": texts are ordered by their bytes"))
             }
-            Term::Row(_) | Term::Star(_) => refuse("a whole row as one value"),
+            Term::Row(_) | Term::Star(_) => unsupported("a whole row as one value"),
             Term::Default => fail("42601", "DEFAULT is not allowed in this context"),
         }
     }
 
     fn logic(&mut self, name: &str, op: Op, terms: &[Term]) -> Result<Expr> {
         let args = terms.iter().map(|term| self.argument_of(name, term, BOOL));
-        Ok(Expr::test(op, args.collect::<Result<Vec<_>>>()?))
+        Ok(Expr::predicate(op, args.collect::<Result<Vec<_>>>()?))
     }
 
     fn case(&mut self, operand: Option<&Term>, branches: &[[Term; 2]], otherwise: Option<&Term>) -> Result<Expr> {
         let Some(operand) = operand else { return self.branches(None, branches, otherwise) };
         let operand = self.term(operand)?;
-        self.hold(operand, |binder, operand| binder.branches(Some(operand), branches, otherwise))
+        self.let_value(operand, |binder, operand| binder.branches(Some(operand), branches, otherwise))
     }
 
     fn branches(&mut self, operand: Option<Expr>, branches: &[[Term; 2]], otherwise: Option<&Term>) -> Result<Expr> {
@@ -102,7 +102,7 @@ impl Binder<'_> {
         Ok(Expr { args: pairs.chain([case.args[0].clone()]).collect(), ..case })
     }
 
-    fn written_cast(&mut self, term: &Term, type_name: &TypeName) -> Result<Expr> {
+    fn explicit_cast(&mut self, term: &Term, type_name: &TypeName) -> Result<Expr> {
         let to = modifier::resolve(type_name)?;
         let expr = match (term, to.0.element()) {
             (Term::Array(elements), Some(element)) => {
@@ -126,14 +126,14 @@ impl Binder<'_> {
     fn element(&mut self, [array, index]: &[Term; 2]) -> Result<Expr> {
         let array = self.term(array)?;
         if array.ty.element().is_none() {
-            return refuse(format_args!("subscripts of type {}", array.ty));
+            return unsupported(format_args!("subscripts of type {}", array.ty));
         }
         let (modifier, index) = (array.modifier, self.argument_of("a subscript", index, INT4)?);
         Ok(Expr { modifier, ..self.call("[]", vec![array, index])? })
     }
 
     fn exists(&mut self, query: &Query) -> Result<Expr> {
-        Ok(Expr::test(subquery(Use::Exists, self.query(query)?.plan, Expr::constant(BOOL, true)), []))
+        Ok(Expr::predicate(subquery(SubqueryKind::Exists, self.query(query)?.plan, Expr::constant(BOOL, true)), []))
     }
 
     pub(super) fn one_column(&mut self, query: &Query) -> Result<(Plan, Output)> {
@@ -141,12 +141,12 @@ impl Binder<'_> {
         let Ok([output]) = <[_; 1]>::try_from(outputs) else {
             return fail("42601", "subquery must return only one column");
         };
-        Ok((plan, Output { expr: self.typed(output.expr, TEXT)?, ..output }))
+        Ok((plan, Output { expr: self.resolve_unknown(output.expr, TEXT)?, ..output }))
     }
 
-    pub(super) fn query_as_value(&mut self, query: &Query, purpose: Use) -> Result<Output> {
+    pub(super) fn query_as_value(&mut self, query: &Query, kind: SubqueryKind) -> Result<Output> {
         let (plan, Output { name, expr }) = self.one_column(query)?;
-        let (ty, modifier) = (if purpose == Use::Array { array_of(expr.ty)? } else { expr.ty }, expr.modifier);
-        Ok(Output { name, expr: Expr { modifier, ..Expr::new(subquery(purpose, plan, expr), ty, []) } })
+        let (ty, modifier) = (if kind == SubqueryKind::Array { array_of(expr.ty)? } else { expr.ty }, expr.modifier);
+        Ok(Output { name, expr: Expr { modifier, ..Expr::new(subquery(kind, plan, expr), ty, []) } })
     }
 }

@@ -5,7 +5,7 @@ use super::{Binder, Bound, Output};
 use crate::console::database::Table;
 use crate::console::error::{Result, SqlError};
 use crate::console::sql::catalog::Origin;
-use crate::console::sql::errors::{fail, refuse};
+use crate::console::sql::errors::{fail, unsupported};
 use crate::console::sql::expr::{Column, Expr, Op};
 use crate::console::sql::plan::{Node, Plan, Scan};
 use crate::console::sql::sequence::{Numbering, Sequence};
@@ -22,24 +22,24 @@ pub enum Verb {
     Truncate,
 }
 
-/// What is done with each row of a plan.
+/// The write that is performed for each row of a plan.
 pub struct Change {
     pub verb: Verb,
     pub table: Arc<Table>,
-    /// The table's columns: `RETURNING` reads the row that was written by them.
+    /// The table's columns, through which `RETURNING` reads the written row.
     pub columns: Vec<Column>,
     pub row_key: Option<Column>,
     /// The row to write.
     pub values: Vec<Expr>,
     pub conflict: Option<OnConflict>,
-    /// While the rows of `OVERRIDING SYSTEM VALUE` are bound.
+    /// True while the rows of an `INSERT` with `OVERRIDING SYSTEM VALUE` are being bound.
     is_overriding: bool,
 }
 
 pub struct OnConflict {
     /// The row that was to be inserted.
     pub excluded: Vec<Column>,
-    /// The row to write instead; none for `DO NOTHING`.
+    /// The row to write instead; empty for `DO NOTHING`.
     pub values: Vec<Expr>,
     pub conditions: Vec<Expr>,
 }
@@ -49,7 +49,7 @@ impl Change {
         self.values.iter().chain(self.conflict.iter().flat_map(|it| it.values.iter().chain(&it.conditions)))
     }
 
-    fn check_takes_value(&self, index: usize) -> Result {
+    fn check_accepts_value(&self, index: usize) -> Result {
         let column = &self.table.columns[index];
         if self.is_overriding || Numbering::of(&self.table, column) != Some(Numbering::Always) {
             return Ok(());
@@ -79,7 +79,7 @@ impl Change {
 }
 
 impl Binder<'_> {
-    /// The outputs are those of `RETURNING`.
+    /// Binds a write. The outputs are those of `RETURNING`.
     pub fn write(&mut self, write: &Write) -> Result<(Bound, Change)> {
         self.with(&write.with, |binder| {
             let (scan, mut relation) = binder.scan(&write.table)?;
@@ -103,7 +103,7 @@ impl Binder<'_> {
                 is_overriding: false,
             };
             let (plan, scope) = binder.action(&write.action, scan, relation, &mut change)?;
-            let returning = |binder: &mut Self| binder.plainly("RETURNING", |binder| binder.targets(&write.returning));
+            let returning = |binder: &mut Self| binder.scalar_only("RETURNING", |binder| binder.targets(&write.returning));
             let (outputs, _) = binder.within(scope, returning)?;
             Ok((Bound { plan, outputs }, change))
         })
@@ -119,14 +119,14 @@ impl Binder<'_> {
         match action {
             Action::Insert { columns, is_overriding, rows, conflict } => {
                 change.is_overriding = *is_overriding;
-                let plan = self.inserted(change, columns, rows.as_deref())?;
+                let plan = self.bind_insert(change, columns, rows.as_deref())?;
                 change.is_overriding = false;
                 change.conflict = conflict.as_ref().map(|it| self.conflict(change, it, &relation)).transpose()?;
                 Ok((plan, relation.into()))
             }
             Action::Change { assignments, from, filter } => {
                 change.verb = if assignments.is_empty() { Verb::Delete } else { Verb::Update };
-                let (plan, scope) = self.changed(change, scan, relation, from.as_ref())?;
+                let (plan, scope) = self.scan_target(change, scan, relation, from.as_ref())?;
                 self.within(scope, |binder| {
                     change.values = binder.assigned_row(change, assignments)?;
                     Ok(plan.filter(binder.conditions("WHERE", filter.as_ref())?))
@@ -134,26 +134,26 @@ impl Binder<'_> {
             }
             Action::Truncate => {
                 change.verb = Verb::Truncate;
-                self.changed(change, scan, relation, None)
+                self.scan_target(change, scan, relation, None)
             }
         }
     }
 
-    fn changed(
+    fn scan_target(
         &mut self,
         change: &mut Change,
         scan: Scan,
-        own: Relation,
+        target: Relation,
         from: Option<&Source>,
     ) -> Result<(Plan, Scope)> {
-        change.row_key = Some(self.column(TEXT, -1));
+        change.row_key = Some(self.new_column(TEXT, -1));
         let plan = Plan::new(Node::Scan(Scan { row_key: change.row_key, ..scan }), Vec::new());
-        let Some(from) = from else { return Ok((plan, own.into())) };
+        let Some(from) = from else { return Ok((plan, target.into())) };
         let (other, scope) = self.source(from, &Scope::default())?;
-        Ok((plan.join(JoinKind::Inner, other, Vec::new()), Scope::from(own).beside(scope)?))
+        Ok((plan.join(JoinKind::Inner, other, Vec::new()), Scope::from(target).concat(scope)?))
     }
 
-    fn assigned(&mut self, name: &str, to: (Type, i32), expr: Expr) -> Result<Expr> {
+    fn coerce_to_column(&mut self, name: &str, to: (Type, i32), expr: Expr) -> Result<Expr> {
         self.coerce(expr, to, Coercion::Assignment, &|from| {
             SqlError::new("42804", format!("column \"{name}\" is of type {} but expression is of type {from}", to.0))
                 .with_hint("You will need to rewrite or cast the expression.")
@@ -166,11 +166,11 @@ impl Binder<'_> {
         }
         let Some(default) = default else { return Ok(Expr::constant(to.0, Value::Null)) };
         let term = parse_expression(default, self.depth_left)?;
-        let expr = self.plainly("DEFAULT expressions", |binder| binder.term(&term))?;
+        let expr = self.scalar_only("DEFAULT expressions", |binder| binder.term(&term))?;
         if reads_outside(&expr) {
-            refuse("subqueries and parameters in DEFAULT")
+            unsupported("subqueries and parameters in DEFAULT")
         } else {
-            self.assigned(name, to, expr)
+            self.coerce_to_column(name, to, expr)
         }
     }
 
@@ -178,16 +178,16 @@ impl Binder<'_> {
         let (defined, column) = (&change.table.columns[index], change.columns[index]);
         if matches!(term, Term::Default) {
             return match Sequence::of(&change.table, index) {
-                Some(sequence) => Ok(Expr::new(Op::Next(sequence), column.ty, [])),
+                Some(sequence) => Ok(Expr::new(Op::NextVal(sequence), column.ty, [])),
                 None => self.default_of(&defined.name, (column.ty, column.modifier), defined.default.as_deref()),
             };
         }
-        change.check_takes_value(index)?;
-        let expr = self.plainly("the values of a row", |binder| binder.term(term))?;
-        self.assigned(&defined.name, (column.ty, column.modifier), expr)
+        change.check_accepts_value(index)?;
+        let expr = self.scalar_only("the values of a row", |binder| binder.term(term))?;
+        self.coerce_to_column(&defined.name, (column.ty, column.modifier), expr)
     }
 
-    /// None without assignments.
+    /// Returns the row after the assignments, or an empty row if there are none.
     fn assigned_row(&mut self, change: &Change, assignments: &[(String, Term)]) -> Result<Vec<Expr>> {
         let mut row: Vec<Expr> =
             change.columns.iter().filter(|_| !assignments.is_empty()).map(|it| (*it).into()).collect();
@@ -198,7 +198,7 @@ impl Binder<'_> {
         Ok(row)
     }
 
-    fn inserted(&mut self, change: &mut Change, names: &[String], query: Option<&Query>) -> Result<Plan> {
+    fn bind_insert(&mut self, change: &mut Change, names: &[String], query: Option<&Query>) -> Result<Plan> {
         let indexes = match names {
             [] => (0..change.columns.len()).collect(),
             _ => change.indexes_of(names.iter(), "42701")?,
@@ -211,20 +211,20 @@ impl Binder<'_> {
             None => Bound { plan: Plan::one_row(), outputs: Vec::new() },
             Some((query, Body::Values(rows))) if query.is_bare() => {
                 check_width(rows[0].len())?;
-                self.listed_rows(change, &indexes[..rows[0].len()], rows)?
+                self.insert_values(change, &indexes[..rows[0].len()], rows)?
             }
             Some((query, _)) => {
                 let bound = self.query(query)?;
                 check_width(bound.outputs.len())?;
-                indexes[..bound.outputs.len()].iter().try_for_each(|index| change.check_takes_value(*index))?;
+                indexes[..bound.outputs.len()].iter().try_for_each(|index| change.check_accepts_value(*index))?;
                 bound
             }
         };
         for (index, column) in change.columns.clone().into_iter().enumerate() {
-            let given = indexes.iter().position(|it| *it == index).and_then(|place| outputs.get(place));
+            let given = indexes.iter().position(|it| *it == index).and_then(|position| outputs.get(position));
             let (name, to) = (&change.table.columns[index].name, (column.ty, column.modifier));
             let value = match given {
-                Some(output) => self.assigned(name, to, output.expr.clone())?,
+                Some(output) => self.coerce_to_column(name, to, output.expr.clone())?,
                 None => self.value_for(change, index, &Term::Default)?,
             };
             change.values.push(value);
@@ -232,20 +232,20 @@ impl Binder<'_> {
         Ok(plan)
     }
 
-    /// Unlike in a query, each value is cast to its column by itself.
-    fn listed_rows(&mut self, change: &Change, indexes: &[usize], rows: &[Vec<Term>]) -> Result<Bound> {
+    /// Binds the `VALUES` of an `INSERT`. Unlike in a query, each value is cast to its column's type individually.
+    fn insert_values(&mut self, change: &Change, indexes: &[usize], rows: &[Vec<Term>]) -> Result<Bound> {
         if rows.iter().any(|row| row.len() != indexes.len()) {
             return fail("42601", "VALUES lists must all be the same length");
         }
         let bind =
             |row: &Vec<Term>| indexes.iter().zip(row).map(|(at, term)| self.value_for(change, *at, term)).collect();
         let rows = rows.iter().map(bind).collect::<Result<_>>()?;
-        let columns: Vec<_> = indexes.iter().map(|at| Column { id: self.id(), ..change.columns[*at] }).collect();
-        let outputs = columns.iter().map(|column| Output::of("", *column)).collect();
+        let columns: Vec<_> = indexes.iter().map(|at| Column { id: self.new_id(), ..change.columns[*at] }).collect();
+        let outputs = columns.iter().map(|column| Output::new("", *column)).collect();
         Ok(Bound { plan: Plan::new(Node::Values(columns, rows), Vec::new()), outputs })
     }
 
-    fn conflict(&mut self, change: &Change, conflict: &Conflict, own: &Relation) -> Result<OnConflict> {
+    fn conflict(&mut self, change: &Change, conflict: &Conflict, target: &Relation) -> Result<OnConflict> {
         let table = &change.table;
         let key: Vec<_> = (0..table.columns.len()).filter(|index| table.columns[*index].key).collect();
         let mut named = change.indexes_of(conflict.columns.iter(), "42701")?;
@@ -258,9 +258,9 @@ impl Binder<'_> {
         {
             return fail("42704", format!("constraint \"{name}\" for table \"{}\" does not exist", table.name));
         }
-        let excluded: Vec<_> = change.columns.iter().map(|column| Column { id: self.id(), ..*column }).collect();
-        let outputs = own.columns.iter().zip(&excluded).map(|(own, column)| Output::of(&own.name, *column)).collect();
-        let scope = Scope::from(own.clone()).beside(Relation::of("excluded", outputs).into())?;
+        let excluded: Vec<_> = change.columns.iter().map(|column| Column { id: self.new_id(), ..*column }).collect();
+        let outputs = target.columns.iter().zip(&excluded).map(|(own, column)| Output::new(&own.name, *column)).collect();
+        let scope = Scope::from(target.clone()).concat(Relation::new("excluded", outputs).into())?;
         let ((values, conditions), _) = self.within(scope, |binder| {
             Ok((
                 binder.assigned_row(change, &conflict.assignments)?,

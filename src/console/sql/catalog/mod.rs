@@ -1,4 +1,4 @@
-//! What names mean, and `pg_catalog` and `information_schema` as PostgreSQL 15 has them.
+//! Name resolution for relations, and an emulation of PostgreSQL 15's `pg_catalog` and `information_schema`.
 
 mod rows;
 mod standard;
@@ -6,7 +6,7 @@ mod system;
 
 use super::errors::fail;
 use super::sequence::Numbering;
-use super::syntax::words::quoted;
+use super::syntax::keywords::quoted;
 use super::syntax::{Name, parse_name, parse_type};
 use super::types::{FOREIGN, OID, REGCLASS, REGNAMESPACE, REGPROC, REGROLE, REGTYPE, Type, modifier, text_form};
 use crate::console::database::{Table, TableColumn};
@@ -19,10 +19,11 @@ pub use system::System;
 const PG_CATALOG: &str = "pg_catalog";
 const INFORMATION_SCHEMA: &str = "information_schema";
 const VIEWS: &str = "untorn";
-/// Of the only role, and of the first type that a source has defined.
+/// The OID of the only role.
 const USER_OID: i64 = 10;
+/// The OID of the first type that is defined at a source.
 const FOREIGN_OID: i64 = 1 << 14;
-/// What `regproc` columns hold, with their numbers: clients tell arrays by it.
+/// The functions that `regproc` columns refer to, with their OIDs. Clients recognize array types by them.
 const PROCEDURES: [(i64, &str); 2] = [(750, "array_in"), (2_400, "array_recv")];
 
 /// Where the rows of a relation come from.
@@ -40,9 +41,9 @@ pub struct Attribute {
     pub is_key: bool,
     pub not_null: bool,
     pub default: Option<String>,
-    /// Of an identity column.
+    /// The kind of identity, for an identity column.
     identity: Option<Numbering>,
-    /// What the source calls a type that it has defined.
+    /// The type's name, if it is a user-defined type of the source.
     foreign: Option<String>,
 }
 
@@ -79,9 +80,9 @@ impl Origin {
     }
 
     pub fn attributes(&self) -> Vec<Attribute> {
-        let of_table = |table: &Table, column: &TableColumn| {
+        let table_attribute = |table: &Table, column: &TableColumn| {
             let identity = Numbering::of(table, column).filter(|numbering| *numbering != Numbering::Serial);
-            let (ty, modifier) = modifier::of_column(&column.type_name);
+            let (ty, modifier) = modifier::parse_column_type(&column.type_name);
             Attribute {
                 is_key: column.key,
                 not_null: column.not_null || column.key,
@@ -92,7 +93,7 @@ impl Origin {
             }
         };
         match self {
-            Self::Table(table) => table.columns.iter().map(|column| of_table(table, column)).collect(),
+            Self::Table(table) => table.columns.iter().map(|column| table_attribute(table, column)).collect(),
             Self::View(view) => {
                 view.fields().iter().map(|it| Attribute::plain(&it.name, Type(it.type_oid), it.type_modifier)).collect()
             }
@@ -101,7 +102,7 @@ impl Origin {
     }
 }
 
-/// The schemas that a name without one is looked up in. New tables go into the last, so it is always there.
+/// Returns the schemas in which an unqualified name is looked up. The local schema is always included, because new tables are created there.
 pub fn search_path(context: &dyn Context) -> Vec<String> {
     let setting = context.setting("search_path").unwrap_or_else(|| "public".into());
     let named = setting.split(',').filter_map(|part| parse_name(part).ok()).map(|name| match name.last() {
@@ -121,7 +122,7 @@ pub fn missing_relation(name: &Name) -> SqlError {
     SqlError::new("42P01", format!("relation \"{name}\" does not exist"))
 }
 
-/// Asks for the tables only where it must: a standby has none, and says why.
+/// Resolves a relation name. The database is consulted only if necessary, because on a standby that fails with an error that explains why.
 pub fn find(context: &dyn Context, name: &Name) -> Result<Origin> {
     let schemas = name.qualifier().map_or_else(|| search_path(context), |schema| vec![schema.to_owned()]);
     let mut database = None;
@@ -146,7 +147,7 @@ pub fn find(context: &dyn Context, name: &Name) -> Result<Origin> {
 }
 
 pub struct Relation {
-    /// The three numbers behind it are those of its index and its constraint, and free.
+    /// The three OIDs after this one are reserved: one for its index, one for its constraint, and a spare.
     pub oid: i64,
     pub origin: Origin,
     attributes: Vec<Attribute>,
@@ -165,7 +166,7 @@ impl Relation {
         format!("{}_pkey", self.origin.name())
     }
 
-    /// With their numbers, from 1.
+    /// Returns the attributes with their numbers, starting at 1.
     fn numbered(&self) -> impl Iterator<Item = (usize, &Attribute)> {
         (1..).zip(&self.attributes)
     }
@@ -188,7 +189,7 @@ impl Relation {
     }
 }
 
-/// All that there is, at one moment.
+/// A snapshot of all relations, schemas and types.
 pub struct Catalog {
     context: Arc<dyn Context>,
     relations: BTreeMap<i64, Relation>,
@@ -196,10 +197,10 @@ pub struct Catalog {
     foreign_types: Vec<String>,
 }
 
-/// Clients keep numbers from one statement to the next, so they follow from names, and not from what else there is.
-fn number_for(name: &str, is_taken: impl Fn(i64) -> bool) -> i64 {
+/// Chooses the OID for a name. Clients cache OIDs across statements, so an OID is derived from the name, not from which other objects exist.
+fn oid_for(name: &str, is_taken: impl Fn(i64) -> bool) -> i64 {
     let first = (1 << 20) + i64::from(crc32fast::hash(name.as_bytes()) >> 4) * 4;
-    (first..).step_by(4).find(|number| !is_taken(*number)).unwrap_or(first)
+    (first..).step_by(4).find(|oid| !is_taken(*oid)).unwrap_or(first)
 }
 
 impl Catalog {
@@ -211,7 +212,7 @@ impl Catalog {
         for origin in origins.chain(tables) {
             let oid = match origin {
                 Origin::System(system) if system.oid != 0 => system.oid,
-                _ => number_for(&format!("{}.{}", origin.schema(), origin.name()), |it| relations.contains_key(&it)),
+                _ => oid_for(&format!("{}.{}", origin.schema(), origin.name()), |it| relations.contains_key(&it)),
             };
             relations.insert(oid, Relation { oid, attributes: origin.attributes(), origin });
         }
@@ -219,7 +220,7 @@ impl Catalog {
         let used = relations.values().map(|relation| relation.origin.schema().to_owned());
         for schema in used.chain(database.map(|database| database.local_schema())) {
             if !schemas.contains_key(&schema) {
-                let oid = number_for(&schema, |number| schemas.values().any(|taken| *taken == number));
+                let oid = oid_for(&schema, |candidate| schemas.values().any(|taken| *taken == candidate));
                 schemas.insert(schema, oid);
             }
         }
@@ -232,7 +233,7 @@ impl Catalog {
         self.relations.get(&oid)
     }
 
-    pub fn keyed(&self) -> impl Iterator<Item = &Relation> {
+    pub fn relations_with_key(&self) -> impl Iterator<Item = &Relation> {
         self.relations.values().filter(|relation| relation.key().next().is_some())
     }
 
@@ -245,7 +246,7 @@ impl Catalog {
         foreign.map_or(attribute.ty.0.into(), |index| FOREIGN_OID + index as i64)
     }
 
-    /// The schemas of the search path that exist.
+    /// Returns the schemas of the search path that exist.
     pub fn path(&self) -> Vec<String> {
         search_path(&*self.context).into_iter().filter(|schema| self.schemas.contains_key(schema)).collect()
     }
@@ -255,7 +256,7 @@ impl Catalog {
         schemas.iter().find_map(|schema| named.iter().find(|relation| relation.origin.schema() == schema).copied())
     }
 
-    /// The relation of this number, or the table of this index.
+    /// Returns the relation with this OID, or the table whose index has this OID.
     fn owner(&self, oid: i64) -> Option<&Relation> {
         self.relation(oid).or_else(|| self.relation(oid - 1).filter(|table| table.key().next().is_some()))
     }
@@ -269,12 +270,12 @@ impl Catalog {
         match usize::try_from(oid - FOREIGN_OID) {
             Ok(index) => self.foreign_types.get(index).map_or("???".to_owned(), |name| quoted(name)),
             Err(_) if oid == 0 => "-".to_owned(),
-            Err(_) => modifier::spelled(Type(oid as u32), modifier),
+            Err(_) => modifier::format_type(Type(oid as u32), modifier),
         }
     }
 
-    /// How a value of `regclass` or its like is printed.
-    pub fn name(&self, ty: Type, oid: i64) -> String {
+    /// Formats a value of `regclass` or a similar type.
+    pub fn format_reference(&self, ty: Type, oid: i64) -> String {
         let name = match ty {
             _ if oid == 0 => Some("-".to_owned()),
             REGTYPE => Some(self.type_name(oid, -1)),
@@ -291,8 +292,8 @@ impl Catalog {
         name.unwrap_or_else(|| oid.to_string())
     }
 
-    /// How it is read.
-    pub fn number(&self, ty: Type, text: &str) -> Result<i64> {
+    /// Parses a value of `regclass` or a similar type, and returns its OID.
+    pub fn parse_reference(&self, ty: Type, text: &str) -> Result<i64> {
         if let Ok(number) = text_form::parse(OID, text) {
             return Ok(number.int());
         }

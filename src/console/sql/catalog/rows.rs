@@ -4,7 +4,7 @@ use super::{Attribute, Catalog, FOREIGN_OID, Origin, PROCEDURES, Relation};
 use crate::console::sql::sequence::Numbering;
 use crate::console::sql::types::{NAME, NUMERIC, Type};
 
-/// Values in their text forms, by the names of their columns.
+/// A row, as column names with values in text format.
 pub(super) type Row = Vec<(&'static str, String)>;
 
 macro_rules! row {
@@ -38,7 +38,7 @@ pub(super) fn classes(catalog: &Catalog) -> Vec<Row> {
             relhasindex: relation.key().next().is_some(),
         ]
     });
-    let indexes = catalog.keyed().map(|table| {
+    let indexes = catalog.relations_with_key().map(|table| {
         row![
             oid: table.index_oid(), relname: table.key_name(), relnamespace: catalog.schema_oid(table), relkind: "i",
             relam: BTREE, relnatts: table.key().count(),
@@ -110,7 +110,7 @@ pub(super) fn types(catalog: &Catalog) -> Vec<Row> {
     builtin.chain(foreign.map(|(oid, name)| row![oid: oid, typname: name, typnamespace: public])).collect()
 }
 
-fn of_key(table: &Relation, separator: &str, value: fn(usize, &Attribute) -> i64) -> String {
+fn join_key_columns(table: &Relation, separator: &str, value: fn(usize, &Attribute) -> i64) -> String {
     table.key().map(|(number, column)| value(number, column).to_string()).collect::<Vec<_>>().join(separator)
 }
 
@@ -118,12 +118,12 @@ pub(super) fn indexes(catalog: &Catalog) -> Vec<Row> {
     let index = |table: &Relation| {
         row![
             indexrelid: table.index_oid(), indrelid: table.oid, indnatts: table.key().count(),
-            indnkeyatts: table.key().count(), indkey: of_key(table, " ", |number, _| number as i64),
-            indcollation: of_key(table, " ", |_, column| collation(column.ty)), indclass: of_key(table, " ", |_, _| 0),
-            indoption: of_key(table, " ", |_, _| 0),
+            indnkeyatts: table.key().count(), indkey: join_key_columns(table, " ", |number, _| number as i64),
+            indcollation: join_key_columns(table, " ", |_, column| collation(column.ty)), indclass: join_key_columns(table, " ", |_, _| 0),
+            indoption: join_key_columns(table, " ", |_, _| 0),
         ]
     };
-    catalog.keyed().map(index).collect()
+    catalog.relations_with_key().map(index).collect()
 }
 
 pub(super) fn constraints(catalog: &Catalog) -> Vec<Row> {
@@ -131,10 +131,10 @@ pub(super) fn constraints(catalog: &Catalog) -> Vec<Row> {
         row![
             oid: table.constraint_oid(), conname: table.key_name(), connamespace: catalog.schema_oid(table),
             conrelid: table.oid, conindid: table.index_oid(), confupdtype: " ", confdeltype: " ", confmatchtype: " ",
-            conkey: format!("{{{}}}", of_key(table, ",", |number, _| number as i64)),
+            conkey: format!("{{{}}}", join_key_columns(table, ",", |number, _| number as i64)),
         ]
     };
-    catalog.keyed().map(constraint).collect()
+    catalog.relations_with_key().map(constraint).collect()
 }
 
 pub(super) fn database(catalog: &Catalog) -> Vec<Row> {
@@ -185,10 +185,10 @@ pub(super) fn index_definitions(catalog: &Catalog) -> Vec<Row> {
             indexdef: it.index_definition(&it.full_name()),
         ]
     };
-    catalog.keyed().map(index).collect()
+    catalog.relations_with_key().map(index).collect()
 }
 
-/// Nothing is counted.
+/// Lists the tables, without any counts: no statistics are collected.
 pub(super) fn statistics(catalog: &Catalog) -> Vec<Row> {
     let tables = catalog.relations.values().filter(|relation| matches!(relation.origin, Origin::Table(_)));
     tables.map(|it| row![relid: it.oid, schemaname: it.origin.schema(), relname: it.origin.name()]).collect()

@@ -8,16 +8,16 @@ use crate::console::sql::types::{
     BPCHAR, DATE, FLOAT4, FLOAT8, INT2, INT4, INT8, INTERVAL, NUMERIC, TEXT, TIME, TIMESTAMP, TIMESTAMPTZ, VARCHAR,
 };
 
-fn yes_or_no(is_so: bool) -> &'static str {
-    if is_so { "YES" } else { "NO" }
+fn yes_or_no(value: bool) -> &'static str {
+    if value { "YES" } else { "NO" }
 }
 
-fn takes_writes(relation: &Relation) -> &'static str {
+fn is_writable(relation: &Relation) -> &'static str {
     yes_or_no(matches!(&relation.origin, Origin::Table(table) if table.is_local))
 }
 
-/// A row about this relation, or about its key.
-fn about(catalog: &Catalog, relation: &Relation, rest: Row) -> Row {
+/// Builds a row that identifies this relation and its key constraint, followed by `rest`.
+fn relation_row(catalog: &Catalog, relation: &Relation, rest: Row) -> Row {
     let (database, schema) = (catalog.context.database_name(), relation.origin.schema());
     let mut row = row![
         table_catalog: database, table_schema: schema, table_name: relation.origin.name(),
@@ -34,12 +34,12 @@ pub(super) fn schemata(catalog: &Catalog) -> Vec<Row> {
 
 pub(super) fn tables(catalog: &Catalog) -> Vec<Row> {
     let kind = |relation: &Relation| if relation.is_view() { "VIEW" } else { "BASE TABLE" };
-    let table = |it| about(catalog, it, row![table_type: kind(it), is_insertable_into: takes_writes(it)]);
+    let table = |it| relation_row(catalog, it, row![table_type: kind(it), is_insertable_into: is_writable(it)]);
     catalog.relations.values().map(table).collect()
 }
 
 pub(super) fn views(catalog: &Catalog) -> Vec<Row> {
-    catalog.relations.values().filter(|it| it.is_view()).map(|view| about(catalog, view, Row::new())).collect()
+    catalog.relations.values().filter(|it| it.is_view()).map(|view| relation_row(catalog, view, Row::new())).collect()
 }
 
 pub(super) fn columns(catalog: &Catalog) -> Vec<Row> {
@@ -53,12 +53,12 @@ pub(super) fn columns(catalog: &Catalog) -> Vec<Row> {
         let mut row = row![
             column_name: column.name, ordinal_position: number, is_nullable: yes_or_no(!column.not_null),
             data_type: data_type, udt_catalog: catalog.context.database_name(), udt_schema: schema, udt_name: name,
-            is_updatable: takes_writes(relation),
+            is_updatable: is_writable(relation),
         ];
         row.extend(column.default.iter().flat_map(|default| row![column_default: default]).chain(sizes(column)));
         let generation = column.identity.map(|it| if it == Numbering::Always { "ALWAYS" } else { "BY DEFAULT" });
         row.extend(generation.into_iter().flat_map(|it| row![is_identity: "YES", identity_generation: it]));
-        about(catalog, relation, row)
+        relation_row(catalog, relation, row)
     };
     columns.map(describe).collect()
 }
@@ -88,12 +88,12 @@ fn sizes(column: &Attribute) -> Row {
 }
 
 pub(super) fn constraints(catalog: &Catalog) -> Vec<Row> {
-    catalog.keyed().map(|table| about(catalog, table, row![constraint_type: "PRIMARY KEY"])).collect()
+    catalog.relations_with_key().map(|table| relation_row(catalog, table, row![constraint_type: "PRIMARY KEY"])).collect()
 }
 
 pub(super) fn key_columns(catalog: &Catalog) -> Vec<Row> {
-    let columns = catalog.keyed().flat_map(|table| (1..).zip(table.key()).map(move |column| (table, column)));
+    let columns = catalog.relations_with_key().flat_map(|table| (1..).zip(table.key()).map(move |column| (table, column)));
     columns
-        .map(|(table, (at, (_, it)))| about(catalog, table, row![column_name: it.name, ordinal_position: at]))
+        .map(|(table, (position, (_, it)))| relation_row(catalog, table, row![column_name: it.name, ordinal_position: position]))
         .collect()
 }

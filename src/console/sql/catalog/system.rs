@@ -6,10 +6,10 @@ use crate::console::sql::types::{CHAR, Storage, TEXT, Type};
 
 pub struct System {
     pub name: &'static str,
-    /// 0 for a view.
+    /// The relation's OID, or 0 for a view.
     pub(super) oid: i64,
     rows: fn(&Catalog) -> Vec<Row>,
-    /// `name:type`, or `name:type=default`.
+    /// The columns, separated by spaces: `name:type` or `name:type=default`.
     columns: &'static str,
 }
 
@@ -22,7 +22,7 @@ impl System {
         if self.name.starts_with("pg_") { PG_CATALOG } else { INFORMATION_SCHEMA }
     }
 
-    /// Each with the value of a row that does not name it: in a table that is zero, false or empty where the type has that.
+    /// Returns each column's name, type and default, which applies to rows that omit the column. In a table the implicit default is zero, false or empty, if the type has such a value.
     pub(super) fn columns(&self) -> impl Iterator<Item = (&'static str, Type, Option<&'static str>)> {
         self.columns.split(' ').filter_map(|column| column.split_once(':')).map(|(name, rest)| {
             let (ty, default) = rest.split_once('=').map_or((rest, None), |(ty, default)| (ty, Some(default)));
@@ -32,14 +32,14 @@ impl System {
         })
     }
 
-    /// These columns of all rows, in their text forms.
-    pub fn read(&self, catalog: &Catalog, wanted: &[usize]) -> Vec<Vec<Option<String>>> {
+    /// Returns the columns at these indexes for all rows, in text format.
+    pub fn read(&self, catalog: &Catalog, indexes: &[usize]) -> Vec<Vec<Option<String>>> {
         let columns: Vec<_> = self.columns().collect();
         let value = |row: &Row, index: &usize| {
             let (name, _, default) = columns[*index];
             row.iter().find(|(named, _)| *named == name).map(|(_, value)| value.as_str()).or(default).map(str::to_owned)
         };
-        (self.rows)(catalog).iter().map(|row| wanted.iter().map(|index| value(row, index)).collect()).collect()
+        (self.rows)(catalog).iter().map(|row| indexes.iter().map(|index| value(row, index)).collect()).collect()
     }
 }
 

@@ -1,12 +1,12 @@
-//! Numbers. What does not fit its type is an error.
+//! Arithmetic operators and mathematical functions. A result that overflows its type is an error.
 
-use super::Body::{Refused, Set, Strict, Volatile};
+use super::Body::{Unsupported, Set, Strict, Volatile};
 use super::{Call, Entry, Rows, ok};
 use crate::console::error::Result;
 use crate::console::sql::errors::{division_by_zero, fail};
 use crate::console::sql::types::cast::checked_float;
 use crate::console::sql::types::numeric::{Numeric, Rounding};
-use crate::console::sql::types::text_form::fitted;
+use crate::console::sql::types::text_form::checked_integer;
 use crate::console::sql::types::{INT4, Value};
 
 const INTEGERS: &str = "int2,int2>int2 int4,int4>int4 int8,int8>int8";
@@ -31,7 +31,7 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("~", INTEGER, Strict(|call| ok(!call[0].int()))),
     ("<<", "int4,int4>int4 int8,int4>int8", Strict(|call| shift(call, i32::wrapping_shl, i64::wrapping_shl))),
     (">>", "int4,int4>int4 int8,int4>int8", Strict(|call| shift(call, i32::wrapping_shr, i64::wrapping_shr))),
-    ("<< >>", "int2,int4>int2", Refused),
+    ("<< >>", "int2,int4>int2", Unsupported),
     ("+", FLOATS, Strict(|call| float(call, call[0].float() + call[1].float(), false))),
     ("-", FLOATS, Strict(|call| float(call, call[0].float() - call[1].float(), false))),
     ("*", FLOATS, Strict(|call| float(call, call[0].float() * call[1].float(), call[1].float() != 0.0))),
@@ -63,8 +63,8 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("exp", FLOAT, Strict(|call| float(call, call[0].float().exp(), call[0].float().is_finite()))),
     ("ln", FLOAT, Strict(|call| ok(positive(call)?.ln()))),
     ("log log10", FLOAT, Strict(|call| ok(positive(call)?.log10()))),
-    ("^ power pow log", NUMERICS, Refused),
-    ("exp ln log log10", NUMERIC, Refused),
+    ("^ power pow log", NUMERICS, Unsupported),
+    ("exp ln log log10", NUMERIC, Unsupported),
     ("pi", ">float8", Strict(|_| ok(std::f64::consts::PI))),
     ("random", ">float8", Volatile(|_| ok(fraction(super::system::random_bits())))),
     ("generate_series", SERIES, Set(series)),
@@ -72,7 +72,7 @@ pub(super) const ENTRIES: &[Entry] = &[
 ];
 
 fn integer(call: &Call<'_>, result: Option<i64>) -> Result<Value> {
-    ok(fitted(call.ty, result)?)
+    ok(checked_integer(call.ty, result)?)
 }
 
 fn divisor(call: &Call<'_>) -> Result<i64> {
@@ -80,8 +80,8 @@ fn divisor(call: &Call<'_>) -> Result<i64> {
 }
 
 fn shift(call: &Call<'_>, narrow: fn(i32, u32) -> i32, wide: fn(i64, u32) -> i64) -> Result<Value> {
-    let (number, places) = (call[0].int(), call[1].int() as u32);
-    ok(if call.ty == INT4 { narrow(number as i32, places).into() } else { wide(number, places) })
+    let (number, bits) = (call[0].int(), call[1].int() as u32);
+    ok(if call.ty == INT4 { narrow(number as i32, bits).into() } else { wide(number, bits) })
 }
 
 fn float(call: &Call<'_>, result: f64, may_underflow: bool) -> Result<Value> {
@@ -116,7 +116,7 @@ fn absolute(call: &Call<'_>) -> Result<Value> {
 fn sign(call: &Call<'_>) -> Result<Value> {
     ok(match call[0].numeric() {
         Numeric::NaN => Numeric::NaN,
-        number => Numeric::whole(number.sign()),
+        number => Numeric::integer(number.sign()),
     })
 }
 
@@ -168,7 +168,7 @@ fn numeric_series(call: &Call<'_>) -> Result<Rows> {
     if call.values.iter().any(|value| value.numeric().scale().is_none()) {
         return fail("22023", "a series cannot have NaN or infinity as a bound or step");
     }
-    let step = if call[2].is_null() { Numeric::whole(1) } else { call[2].numeric().clone() };
+    let step = if call[2].is_null() { Numeric::integer(1) } else { call[2].numeric().clone() };
     let (end, sign) = (call[1].numeric().clone(), step.sign());
     if sign == 0 {
         return zero_step();

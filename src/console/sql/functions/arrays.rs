@@ -1,6 +1,6 @@
-//! Arrays of one dimension.
+//! Functions on one-dimensional arrays.
 
-use super::Body::{Lenient, Set, Strict};
+use super::Body::{NonStrict, Set, Strict};
 use super::strings::joined;
 use super::{Call, Entry, Rows, ok, rows_of};
 use crate::console::error::Result;
@@ -18,21 +18,21 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("array_upper", BOUND, Strict(|call| ok(dimension(call)?.map(|array| array.upper())))),
     ("array_length", BOUND, Strict(|call| ok(dimension(call)?.map(|array| array.values.len() as i64)))),
     ("cardinality", "anyarray>int4", Strict(|call| ok(array(call, 0)?.values.len() as i64))),
-    ("|| array_cat", "anyarray,anyarray>anyarray", Lenient(concatenate)),
-    ("|| array_append", "anyarray,anyelement>anyarray", Lenient(|call| insert(call, 0))),
-    ("|| array_prepend", "anyelement,anyarray>anyarray", Lenient(|call| insert(call, 1))),
-    ("@>", PAIR, Strict(|call| ok(found(call, 1, 0)?.iter().all(|it| *it)))),
-    ("<@", PAIR, Strict(|call| ok(found(call, 0, 1)?.iter().all(|it| *it)))),
-    ("&&", PAIR, Strict(|call| ok(found(call, 0, 1)?.contains(&true)))),
-    ("array_position", "anyarray,anyelement>int4", Lenient(position)),
-    ("array_to_string", "anyarray,text>text anyarray,text,text>text", Lenient(to_string)),
-    ("string_to_array", "text,text>_text", Lenient(from_string)),
+    ("|| array_cat", "anyarray,anyarray>anyarray", NonStrict(concatenate)),
+    ("|| array_append", "anyarray,anyelement>anyarray", NonStrict(|call| insert(call, 0))),
+    ("|| array_prepend", "anyelement,anyarray>anyarray", NonStrict(|call| insert(call, 1))),
+    ("@>", PAIR, Strict(|call| ok(containment(call, 1, 0)?.iter().all(|it| *it)))),
+    ("<@", PAIR, Strict(|call| ok(containment(call, 0, 1)?.iter().all(|it| *it)))),
+    ("&&", PAIR, Strict(|call| ok(containment(call, 0, 1)?.contains(&true)))),
+    ("array_position", "anyarray,anyelement>int4", NonStrict(position)),
+    ("array_to_string", "anyarray,text>text anyarray,text,text>text", NonStrict(to_string)),
+    ("string_to_array", "text,text>_text", NonStrict(from_string)),
     ("unnest", "anyarray>anyelement", Set(|call| Ok(rows_of(array(call, 0)?.values)))),
     ("generate_subscripts", BOUND, Set(subscripts)),
-    ("_pg_expandarray", "anyarray>x:anyelement,n:int4", Set(numbered)),
+    ("_pg_expandarray", "anyarray>x:anyelement,n:int4", Set(expand_array)),
 ];
 
-/// Empty for NULL.
+/// Parses an array argument. NULL is treated as an empty array.
 fn array(call: &Call<'_>, index: usize) -> Result<Array> {
     Array::read(call.type_of(index), if call[index].is_null() { "{}" } else { call[index].text() })
 }
@@ -66,16 +66,16 @@ fn keys(array: &Array) -> Result<Vec<Value>> {
     array.values.iter().map(|value| order::key(array.element, value)).collect()
 }
 
-/// For each element of one array, whether the other has it.
-fn found(call: &Call<'_>, each: usize, within: usize) -> Result<Vec<bool>> {
+/// Returns, for each element of the argument at `each`, whether the argument at `within` contains it.
+fn containment(call: &Call<'_>, each: usize, within: usize) -> Result<Vec<bool>> {
     let within: HashSet<_> = keys(&array(call, within)?)?.into_iter().collect();
     Ok(keys(&array(call, each)?)?.iter().map(|key| !key.is_null() && within.contains(key)).collect())
 }
 
 fn position(call: &Call<'_>) -> Result<Value> {
     let array = array(call, 0)?;
-    let wanted = order::key(array.element, &call[1])?;
-    ok(keys(&array)?.iter().position(|key| *key == wanted).map(|index| index as i64 + array.lower))
+    let needle = order::key(array.element, &call[1])?;
+    ok(keys(&array)?.iter().position(|key| *key == needle).map(|index| index as i64 + array.lower))
 }
 
 fn to_string(call: &Call<'_>) -> Result<Value> {
@@ -91,23 +91,23 @@ fn to_string(call: &Call<'_>) -> Result<Value> {
 }
 
 fn from_string(call: &Call<'_>) -> Result<Value> {
-    let (text, most) = (call[0].text(), ARRAY_ELEMENTS_MAX + 1);
+    let (text, limit) = (call[0].text(), ARRAY_ELEMENTS_MAX + 1);
     let parts: Vec<Value> = match &call[1] {
         _ if text.is_empty() => Vec::new(),
-        Value::Null => text.chars().take(most).map(|letter| letter.to_string().into()).collect(),
+        Value::Null => text.chars().take(limit).map(|c| c.to_string().into()).collect(),
         separator if separator.text().is_empty() => vec![text.into()],
-        separator => text.split(separator.text()).take(most).map(Value::from).collect(),
+        separator => text.split(separator.text()).take(limit).map(Value::from).collect(),
     };
-    if parts.len() == most {
+    if parts.len() == limit {
         return Err(too_large());
     }
-    ok((!call[0].is_null()).then(|| Array::of(TEXT, parts)))
+    ok((!call[0].is_null()).then(|| Array::new(TEXT, parts)))
 }
 
 fn subscripts(call: &Call<'_>) -> Result<Rows> {
     Ok(rows_of(dimension(call)?.iter().flat_map(|array| array.lower..=array.upper()).map(Value::Int).collect()))
 }
 
-fn numbered(call: &Call<'_>) -> Result<Rows> {
+fn expand_array(call: &Call<'_>) -> Result<Rows> {
     Ok(Box::new(array(call, 0)?.values.into_iter().zip(1..).map(|(value, number)| Ok(vec![value, Value::Int(number)]))))
 }

@@ -1,38 +1,38 @@
-//! `to_char` of timestamps.
+//! `to_char` for timestamps.
 
-use super::Body::{Refused, Strict};
+use super::Body::{Unsupported, Strict};
 use super::time::date_field;
 use super::{Call, Entry, ok};
 use crate::console::error::Result;
-use crate::console::sql::errors::refuse;
+use crate::console::sql::errors::unsupported;
 use crate::console::sql::types::Value;
 use crate::pg_text::calendar::{DAY, HOUR, MINUTE, SECOND, is_infinite, print_offset};
 
 pub(super) const ENTRIES: &[Entry] = &[
     ("to_char", "timestamp,text>text timestamptz,text>text", Strict(to_char)),
-    ("to_char", "interval,text>text numeric,text>text int4,text>text int8,text>text float8,text>text", Refused),
+    ("to_char", "interval,text>text numeric,text>text int4,text>text int8,text>text float8,text>text", Unsupported),
 ];
 
 const MONTHS: &str = "January February March April May June July August September October November December";
 const DAYS: &str = "Sunday Monday Tuesday Wednesday Thursday Friday Saturday";
-/// Letters of the longest of these names.
+/// The length of the longest month or day name.
 const NAME_WIDTH: usize = 9;
 
-/// All of PostgreSQL's patterns, each before those that it begins with. So one that is not known here is not taken for others.
+/// All of PostgreSQL's patterns, each listed before its own prefixes, so that an unsupported pattern is not mistaken for shorter ones.
 const PATTERNS: &str = "A.D. A.M. AD AM B.C. BC CC DAY DDD DD DY D FF1 FF2 FF3 FF4 FF5 FF6 FX HH24 HH12 HH IDDD ID IW IYYY IYY IY I J \
     MI MM MONTH MON MS OF P.M. PM Q RM SSSSS SSSS SS TM TZH TZM TZ US WW W Y,YYY YYYY YYY YY Y";
 
 enum Field {
-    /// With the digits that it is filled to.
+    /// A number, and the width to which it is zero-padded.
     Number(i64, usize),
-    /// With the letters that it is filled to.
+    /// A name, and the width to which it is blank-padded.
     Name(&'static str, usize),
     Text(String),
 }
 
-fn field(pattern: &str, local: i64, east: i64) -> Option<Field> {
+fn field(pattern: &str, local: i64, utc_offset: i64) -> Option<Field> {
     let (date, clock) = (|unit| date_field(unit, local.div_euclid(DAY)), local.rem_euclid(DAY));
-    let name = |names: &'static str, place: i64| names.split(' ').nth(place as usize);
+    let name = |names: &'static str, index: i64| names.split(' ').nth(index as usize);
     let year = |unit| date(unit).filter(|year| *year > 0);
     Some(match pattern {
         "YYYY" => Field::Number(year("year")?, 4),
@@ -57,59 +57,59 @@ fn field(pattern: &str, local: i64, east: i64) -> Option<Field> {
         "SS" => Field::Number(clock % MINUTE / SECOND, 2),
         "MS" => Field::Text(format!("{:03}", clock % SECOND / 1_000)),
         "US" => Field::Text(format!("{:06}", clock % SECOND)),
-        "OF" => Field::Text(print_offset(east - east % MINUTE)),
+        "OF" => Field::Text(print_offset(utc_offset - utc_offset % MINUTE)),
         _ => return None,
     })
 }
 
-/// The pattern that a text begins with, and how it is written: in capitals, in small letters, or as a name.
+/// Returns the pattern at the start of `text`, and its spelling there: uppercase, lowercase or capitalized.
 fn pattern(text: &str) -> Option<(&'static str, &str)> {
     PATTERNS.split(' ').find_map(|pattern| {
-        let written = text.get(..pattern.len()).filter(|written| written.eq_ignore_ascii_case(pattern))?;
-        let is_spelled = written == pattern
-            || !written.contains(|letter: char| letter.is_ascii_uppercase())
-            || ["Month", "Mon", "Day", "Dy"].contains(&written);
-        is_spelled.then_some((pattern, written))
+        let spelling = text.get(..pattern.len()).filter(|written| written.eq_ignore_ascii_case(pattern))?;
+        let has_valid_case = spelling == pattern
+            || !spelling.contains(|c: char| c.is_ascii_uppercase())
+            || ["Month", "Mon", "Day", "Dy"].contains(&spelling);
+        has_valid_case.then_some((pattern, spelling))
     })
 }
 
 fn to_char(call: &Call<'_>) -> Result<Value> {
-    let (moment, mut rest) = (call[0].int(), call[1].text());
-    if is_infinite(moment) || rest.is_empty() {
+    let (timestamp, mut rest) = (call[0].int(), call[1].text());
+    if is_infinite(timestamp) || rest.is_empty() {
         return Ok(Value::Null);
     }
-    let (east, mut out, mut is_quoted) = (call.zone_of(0).east(moment), String::new(), false);
+    let (utc_offset, mut out, mut is_quoted) = (call.zone_of(0).utc_offset(timestamp), String::new(), false);
     while !rest.is_empty() {
-        let unfilled = ["FM", "fm"].into_iter().find_map(|prefix| rest.strip_prefix(prefix)).filter(|_| !is_quoted);
-        rest = unfilled.unwrap_or(rest);
-        let Some((pattern, written)) = pattern(rest).filter(|_| !is_quoted) else {
-            let mut letters = rest.chars();
-            match letters.next() {
+        let after_fm = ["FM", "fm"].into_iter().find_map(|prefix| rest.strip_prefix(prefix)).filter(|_| !is_quoted);
+        rest = after_fm.unwrap_or(rest);
+        let Some((pattern, spelling)) = pattern(rest).filter(|_| !is_quoted) else {
+            let mut chars = rest.chars();
+            match chars.next() {
                 Some('"') => is_quoted = !is_quoted,
-                Some('\\') if is_quoted || rest.starts_with("\\\"") => out.extend(letters.next().or(Some('\\'))),
-                letter => out.extend(letter),
+                Some('\\') if is_quoted || rest.starts_with("\\\"") => out.extend(chars.next().or(Some('\\'))),
+                c => out.extend(c),
             }
-            rest = letters.as_str();
+            rest = chars.as_str();
             continue;
         };
-        rest = &rest[written.len()..];
-        let width = |width| if unfilled.is_some() { 0 } else { width };
-        match field(pattern, moment + east, east)
+        rest = &rest[spelling.len()..];
+        let width = |width| if after_fm.is_some() { 0 } else { width };
+        match field(pattern, timestamp + utc_offset, utc_offset)
             .filter(|_| !rest.starts_with("TH") && !rest.starts_with("th") && !rest.starts_with("SP"))
         {
             Some(Field::Number(number, digits)) => out += &format!("{number:0width$}", width = width(digits)),
-            Some(Field::Name(name, letters)) => {
-                out += &format!("{:width$}", in_case(name, written), width = width(letters))
+            Some(Field::Name(name, length)) => {
+                out += &format!("{:width$}", in_case(name, spelling), width = width(length))
             }
-            Some(Field::Text(text)) if unfilled.is_none() => out += &text,
-            _ => return refuse(format_args!("the pattern {written} of to_char as it is used here")),
+            Some(Field::Text(text)) if after_fm.is_none() => out += &text,
+            _ => return unsupported(format_args!("the pattern {spelling} of to_char as it is used here")),
         }
     }
     ok(out)
 }
 
-fn in_case(name: &str, written: &str) -> String {
-    match written.bytes().filter(u8::is_ascii_uppercase).count() {
+fn in_case(name: &str, spelling: &str) -> String {
+    match spelling.bytes().filter(u8::is_ascii_uppercase).count() {
         0 => name.to_ascii_lowercase(),
         1 => name.to_owned(),
         _ => name.to_ascii_uppercase(),

@@ -1,6 +1,6 @@
-//! Looking into `json` and `jsonb`, and making them.
+//! Functions that inspect and build `json` and `jsonb` values.
 
-use super::Body::{Lenient, Set, Strict};
+use super::Body::{NonStrict, Set, Strict};
 use super::{Call, Entry, Rows, ok, rows_of};
 use crate::console::error::Result;
 use crate::console::sql::errors::fail;
@@ -25,11 +25,11 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("jsonb_array_elements_text", "jsonb>value:text", Set(each)),
     ("to_json", "any>json", Strict(convert)),
     ("to_jsonb", "any>jsonb", Strict(convert)),
-    ("json_build_object", ">json any...>json", Lenient(object)),
-    ("jsonb_build_object", ">jsonb any...>jsonb", Lenient(object)),
+    ("json_build_object", ">json any...>json", NonStrict(object)),
+    ("jsonb_build_object", ">jsonb any...>jsonb", NonStrict(object)),
 ];
 
-/// A part of a document as the call's type.
+/// Converts a part of a document to the call's result type.
 fn result(call: &Call<'_>, part: Option<&str>) -> Result<Value> {
     match part.filter(|_| call.ty == TEXT).map(json::open).transpose()? {
         Some(Json::String(text)) => ok(text),
@@ -53,7 +53,7 @@ fn child<'a>(document: &'a str, name: Option<&str>, index: Option<i64>) -> Resul
 fn step(call: &Call<'_>) -> Result<Value> {
     let document = call[0].text();
     match &call[1] {
-        // `jsonb` holds a lone value as an array of one.
+        // `jsonb` stores a top-level scalar as a one-element array.
         Value::Int(0 | -1) if call.type_of(0).name() == "jsonb" && !document.starts_with(['[', '{']) => {
             result(call, Some(document))
         }
@@ -103,18 +103,18 @@ fn each(call: &Call<'_>) -> Result<Rows> {
 }
 
 fn convert(call: &Call<'_>) -> Result<Value> {
-    parse(call.ty, &json::of(call.type_of(0), &call[0], call.caller.zone)?)
+    parse(call.ty, &json::from_value(call.type_of(0), &call[0], call.caller.zone)?)
 }
 
 fn object(call: &Call<'_>) -> Result<Value> {
-    let (mut arguments, mut members) = (call.typed(), Vec::new());
+    let (mut arguments, mut members) = (call.typed_values(), Vec::new());
     while let Some((name_type, name)) = arguments.next() {
         let Some((ty, value)) = arguments.next().filter(|_| !name.is_null()) else {
             return fail("22023", "the arguments must be pairs of a key that is not NULL and a value");
         };
-        let name = json::of(name_type, name, call.caller.zone)?;
+        let name = json::from_value(name_type, name, call.caller.zone)?;
         let name = if name.starts_with('"') { name } else { json::string(&name) };
-        members.push(format!("{name} : {}", json::of(ty, value, call.caller.zone)?));
+        members.push(format!("{name} : {}", json::from_value(ty, value, call.caller.zone)?));
     }
     parse(call.ty, &format!("{{{}}}", members.join(", ")))
 }

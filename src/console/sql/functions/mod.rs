@@ -1,4 +1,4 @@
-//! Every function and operator that the console has. What is not listed here is refused, so nothing differs from PostgreSQL unseen.
+//! All functions and operators that the console supports. Anything not listed here is rejected, so that nothing silently differs from PostgreSQL.
 
 mod aggregates;
 mod arithmetic;
@@ -20,35 +20,35 @@ use super::types::{Type, Value};
 use super::worker::Worker;
 use crate::console::engine::Context;
 use crate::console::error::Result;
-pub use aggregates::{Fold, Rank};
+pub use aggregates::{AggregateKind, WindowFunction};
 pub use resolve::{is_known, resolve};
 use std::sync::atomic::AtomicI64;
 use std::sync::{Arc, OnceLock};
 
-/// What functions know of the statement that calls them.
+/// The context of the calling statement, as functions see it.
 pub struct Caller {
     pub context: Arc<dyn Context>,
     pub worker: Arc<Worker>,
     pub zone: Zone,
-    began_micros: u64,
+    started_at_micros: u64,
     sequences: Arc<Sequences>,
-    numbers_taken: AtomicI64,
+    nextval_calls: AtomicI64,
     catalog: OnceLock<Catalog>,
-    patterns: patterns::Compiled,
+    patterns: patterns::RegexCache,
 }
 
 impl Caller {
     pub fn new(context: Arc<dyn Context>, worker: Arc<Worker>, sequences: Arc<Sequences>) -> Self {
-        let (zone, began_micros) = (Zone::of(&*context), crate::console::now_micros());
+        let (zone, started_at_micros) = (Zone::of(&*context), crate::console::now_micros());
         Self {
             context,
             worker,
             zone,
-            began_micros,
+            started_at_micros,
             sequences,
-            numbers_taken: 0.into(),
+            nextval_calls: 0.into(),
             catalog: OnceLock::new(),
-            patterns: patterns::Compiled::default(),
+            patterns: patterns::RegexCache::default(),
         }
     }
 
@@ -57,11 +57,11 @@ impl Caller {
     }
 }
 
-/// One call: `call[0]` is its first argument.
+/// One function call. `call[0]` is its first argument.
 pub struct Call<'a> {
     pub values: &'a [Value],
     pub args: &'a [Expr],
-    /// Of the result.
+    /// The result type.
     pub ty: Type,
     pub caller: &'a Caller,
 }
@@ -69,7 +69,7 @@ pub struct Call<'a> {
 impl std::ops::Index<usize> for Call<'_> {
     type Output = Value;
 
-    /// NULL for one that was left out.
+    /// Returns NULL for an omitted argument.
     fn index(&self, index: usize) -> &Value {
         self.values.get(index).unwrap_or(&Value::Null)
     }
@@ -80,35 +80,36 @@ impl Call<'_> {
         self.args.get(index).map_or(super::types::UNKNOWN, |arg| arg.ty)
     }
 
-    /// The zone that an argument is looked at in.
+    /// Returns the time zone in which an argument is interpreted.
     fn zone_of(&self, index: usize) -> Zone {
         self.caller.zone.for_type(self.type_of(index))
     }
 
-    fn typed(&self) -> impl Iterator<Item = (Type, &Value)> {
+    fn typed_values(&self) -> impl Iterator<Item = (Type, &Value)> {
         self.args.iter().map(|arg| arg.ty).zip(self.values)
     }
 }
 
 pub type Rows = Box<dyn Iterator<Item = Result<Vec<Value>>> + Send>;
-type Run = fn(&Call<'_>) -> Result<Value>;
+type ScalarFn = fn(&Call<'_>) -> Result<Value>;
 
 #[derive(Clone, Copy)]
 pub enum Body {
-    /// NULL where an argument is.
-    Strict(Run),
-    Lenient(Run),
-    /// Lenient, and it may answer differently each time.
-    Volatile(Run),
-    /// No rows where an argument is NULL.
+    /// Returns NULL if any argument is NULL.
+    Strict(ScalarFn),
+    /// Is called even if an argument is NULL.
+    NonStrict(ScalarFn),
+    /// Non-strict, and may return a different result on each call.
+    Volatile(ScalarFn),
+    /// A set-returning function. It returns no rows if any argument is NULL.
     Set(fn(&Call<'_>) -> Result<Rows>),
-    Aggregate(Fold),
-    Window(Rank),
-    /// It stands here so that a call is not cast to fit another, whose digits differ.
-    Refused,
+    Aggregate(AggregateKind),
+    Window(WindowFunction),
+    /// An overload that PostgreSQL has but the console does not. It is listed so that a call is not cast to another overload, whose result would differ.
+    Unsupported,
 }
 
-/// Names, signatures and the body. A signature is `int4,text>bool`; `any...` repeats, `name:type,…` are columns of a result.
+/// Space-separated names, space-separated signatures, and the implementation. A signature looks like `int4,text>bool`; `any...` is variadic, and `name:type,…` lists result columns.
 type Entry = (&'static str, &'static str, Body);
 
 const ENTRIES: [&[Entry]; 10] = [

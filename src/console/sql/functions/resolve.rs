@@ -1,8 +1,8 @@
-//! Which function a call means, by PostgreSQL's rules ("Type Conversion" in its manual).
+//! Overload resolution by PostgreSQL's rules ("Type Conversion" in its manual).
 
 use super::{Body, ENTRIES, Overload};
 use crate::console::error::{Result, SqlError};
-use crate::console::sql::errors::refuse;
+use crate::console::sql::errors::unsupported;
 use crate::console::sql::types::cast::{common, is_implicit};
 use crate::console::sql::types::{ANY, ANYARRAY, ANYELEMENT, ANYNONARRAY, FOREIGN, TEXT, Type, UNKNOWN};
 use rustc_hash::FxHashMap;
@@ -12,8 +12,8 @@ static OVERLOADS: LazyLock<FxHashMap<&str, Vec<Overload>>> = LazyLock::new(|| {
     let mut overloads = FxHashMap::<_, Vec<_>>::default();
     for (names, signatures, body) in ENTRIES.into_iter().flatten() {
         for name in names.split(' ') {
-            let read = signatures.split_ascii_whitespace().map(|signature| overload(name, signature, *body));
-            overloads.entry(name).or_default().extend(read);
+            let parsed = signatures.split_ascii_whitespace().map(|signature| overload(name, signature, *body));
+            overloads.entry(name).or_default().extend(parsed);
         }
     }
     overloads
@@ -34,9 +34,9 @@ fn overload(name: &'static str, signature: &'static str, body: Body) -> Overload
 
 pub struct Resolved {
     pub overload: &'static Overload,
-    /// What the arguments are cast to.
+    /// The types that the arguments are cast to.
     pub parameters: Vec<Type>,
-    /// One without a name, or the columns of a function that has several.
+    /// One unnamed result, or the named columns of a function that returns several.
     pub results: Vec<(&'static str, Type)>,
 }
 
@@ -45,7 +45,7 @@ impl Overload {
         self.parameters.get(index).or(self.parameters.last()).copied().unwrap_or(ANY)
     }
 
-    fn fit(&'static self, given: &[Type]) -> Option<Resolved> {
+    fn try_match(&'static self, given: &[Type]) -> Option<Resolved> {
         if given.len() != self.parameters.len() && !(self.is_variadic && given.len() > self.parameters.len()) {
             return None;
         }
@@ -76,20 +76,20 @@ pub fn is_known(name: &str) -> bool {
     OVERLOADS.contains_key(name)
 }
 
-/// Keeps the candidates whose parameters fit most often.
-fn keep_best(candidates: &mut Vec<Resolved>, given: &[Type], fits: &dyn Fn(usize, Type, Type) -> bool) {
-    let score = |it: &Resolved| (0..given.len()).filter(|at| fits(*at, given[*at], it.overload.declared(*at))).count();
+/// Keeps the candidates that have the most parameters that satisfy `predicate`.
+fn keep_best(candidates: &mut Vec<Resolved>, given: &[Type], predicate: &dyn Fn(usize, Type, Type) -> bool) {
+    let score = |it: &Resolved| (0..given.len()).filter(|index| predicate(*index, given[*index], it.overload.declared(*index))).count();
     let best = candidates.iter().map(score).max();
     candidates.retain(|candidate| Some(score(candidate)) == best);
 }
 
 pub fn resolve(name: &str, given: &[Type]) -> Result<Resolved> {
     let is_operator = !name.contains(char::is_alphabetic);
-    let mut candidates: Vec<_> = OVERLOADS.get(name).into_iter().flatten().filter_map(|it| it.fit(given)).collect();
+    let mut candidates: Vec<_> = OVERLOADS.get(name).into_iter().flatten().filter_map(|it| it.try_match(given)).collect();
     let known = given.iter().copied().find(|ty| *ty != UNKNOWN);
-    let is_twice_known = |it: &Resolved| it.overload.parameters.iter().all(|ty| Some(*ty) == known);
-    if is_operator && given.contains(&UNKNOWN) && candidates.iter().any(is_twice_known) {
-        candidates.retain(is_twice_known);
+    let has_only_known_type = |it: &Resolved| it.overload.parameters.iter().all(|ty| Some(*ty) == known);
+    if is_operator && given.contains(&UNKNOWN) && candidates.iter().any(has_only_known_type) {
+        candidates.retain(has_only_known_type);
     }
     keep_best(&mut candidates, given, &|_, ty, declared| ty == declared);
     keep_best(&mut candidates, given, &|_, ty, declared| {
@@ -104,27 +104,27 @@ pub fn resolve(name: &str, given: &[Type]) -> Result<Resolved> {
     keep_best(&mut candidates, given, &|at, ty, it| ty == UNKNOWN && it.is_preferred() && categories[at].is_some());
     if let (Some(known), true) = (known, candidates.len() > 1) {
         let assumed: Vec<_> = given.iter().map(|ty| if *ty == UNKNOWN { known } else { *ty }).collect();
-        if candidates.iter().any(|it| it.overload.fit(&assumed).is_some()) {
-            candidates.retain(|it| it.overload.fit(&assumed).is_some());
+        if candidates.iter().any(|it| it.overload.try_match(&assumed).is_some()) {
+            candidates.retain(|it| it.overload.try_match(&assumed).is_some());
         }
     }
-    only(candidates, name, given, is_operator)
+    unique_candidate(candidates, name, given, is_operator)
 }
 
-fn only(mut candidates: Vec<Resolved>, name: &str, given: &[Type], is_operator: bool) -> Result<Resolved> {
+fn unique_candidate(mut candidates: Vec<Resolved>, name: &str, given: &[Type], is_operator: bool) -> Result<Resolved> {
     let types = || given.iter().map(Type::to_string).collect::<Vec<_>>();
-    let (code, fault) = match (candidates.pop(), candidates.is_empty()) {
-        (Some(Resolved { overload: Overload { body: Body::Refused, .. }, .. }), true) => {
-            return refuse(format_args!("{name} for ({})", types().join(", ")));
+    let (code, problem) = match (candidates.pop(), candidates.is_empty()) {
+        (Some(Resolved { overload: Overload { body: Body::Unsupported, .. }, .. }), true) => {
+            return unsupported(format_args!("{name} for ({})", types().join(", ")));
         }
         (Some(resolved), true) => return Ok(resolved),
         (Some(_), false) => ("42725", "is not unique"),
         (None, _) => ("42883", "does not exist"),
     };
     let message = match (is_operator, given) {
-        (true, [operand]) => format!("operator {fault}: {name} {operand}"),
-        (true, _) => format!("operator {fault}: {}", types().join(&format!(" {name} "))),
-        (false, _) => format!("function {name}({}) {fault}", types().join(", ")),
+        (true, [operand]) => format!("operator {problem}: {name} {operand}"),
+        (true, _) => format!("operator {problem}: {}", types().join(&format!(" {name} "))),
+        (false, _) => format!("function {name}({}) {problem}", types().join(", ")),
     };
     Err(SqlError::new(code, message).with_hint("Add casts. docs/sql.md lists the functions that the console has."))
 }

@@ -1,4 +1,4 @@
-//! `nextval` and its like.
+//! Sequence functions: `nextval`, `setval` and `pg_get_serial_sequence`.
 
 use super::Body::{Strict, Volatile};
 use super::{Call, Caller, Entry, ok};
@@ -7,7 +7,7 @@ use crate::console::sql::catalog::{self, Origin};
 use crate::console::sql::errors::fail;
 use crate::console::sql::sequence::Sequence;
 use crate::console::sql::syntax::parse_name;
-use crate::console::sql::syntax::words::quoted;
+use crate::console::sql::syntax::keywords::quoted;
 use crate::console::sql::types::Value;
 
 pub(super) const ENTRIES: &[Entry] = &[
@@ -17,17 +17,17 @@ pub(super) const ENTRIES: &[Entry] = &[
 ];
 
 impl Caller {
-    pub fn next_number(&self, sequence: &Sequence) -> Result<Value> {
+    pub fn next_value(&self, sequence: &Sequence) -> Result<Value> {
         let (database, taken) =
-            (self.context.database()?, self.numbers_taken.fetch_add(1, std::sync::atomic::Ordering::Relaxed));
-        ok(self.worker.ask(self.sequences.next(&*database, sequence, taken))?)
+            (self.context.database()?, self.nextval_calls.fetch_add(1, std::sync::atomic::Ordering::Relaxed));
+        ok(self.worker.block_on_runtime(self.sequences.next(&*database, sequence, taken))?)
     }
 }
 
-/// The sequence that the first argument names, for a session that may change it.
-fn named(call: &Call<'_>) -> Result<Sequence> {
+/// Returns the sequence that the first argument names. Fails if the session may not change it.
+fn named_sequence(call: &Call<'_>) -> Result<Sequence> {
     let context = &call.caller.context;
-    context.may_read()?;
+    context.check_read_privilege()?;
     if context.setting("transaction_read_only").as_deref() == Some("on") {
         return fail("25006", "cannot change a sequence in a read-only transaction");
     }
@@ -43,16 +43,16 @@ fn named(call: &Call<'_>) -> Result<Sequence> {
 }
 
 fn next(call: &Call<'_>) -> Result<Value> {
-    if call[0].is_null() { Ok(Value::Null) } else { call.caller.next_number(&named(call)?) }
+    if call[0].is_null() { Ok(Value::Null) } else { call.caller.next_value(&named_sequence(call)?) }
 }
 
 fn set(call: &Call<'_>) -> Result<Value> {
     if call.values.iter().any(Value::is_null) {
         return Ok(Value::Null);
     }
-    let (Caller { context, worker, sequences, .. }, sequence) = (call.caller, named(call)?);
-    let is_given = call[2].is_null() || call[2].is_true();
-    worker.ask(sequences.set(&*context.database()?, &sequence, call[1].int(), is_given))?;
+    let (Caller { context, worker, sequences, .. }, sequence) = (call.caller, named_sequence(call)?);
+    let is_called = call[2].is_null() || call[2].is_true();
+    worker.block_on_runtime(sequences.set(&*context.database()?, &sequence, call[1].int(), is_called))?;
     Ok(call[1].clone())
 }
 

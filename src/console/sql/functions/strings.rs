@@ -1,10 +1,10 @@
-//! Texts. Positions count characters from 1.
+//! String functions. Positions are in characters, starting at 1.
 
-use super::Body::{Lenient, Refused, Strict};
+use super::Body::{NonStrict, Unsupported, Strict};
 use super::{Call, Entry, ok};
 use crate::console::error::Result;
-use crate::console::sql::errors::{fail, refuse};
-use crate::console::sql::syntax::words::quoted;
+use crate::console::sql::errors::{fail, unsupported};
+use crate::console::sql::syntax::keywords::quoted;
 use crate::console::sql::types::{Type, Value};
 use crate::limits::SQL_VALUE_BYTES_MAX;
 use crate::pg_text::scalar::hex;
@@ -14,15 +14,15 @@ const TRIMMED: &str = "text>text text,text>text";
 const PADDED: &str = "text,int4>text text,int4,text>text";
 
 pub(super) const ENTRIES: &[Entry] = &[
-    ("||", "text,text>text anynonarray,text>text text,anynonarray>text", Strict(|call| joined(call, call.typed(), ""))),
+    ("||", "text,text>text anynonarray,text>text text,anynonarray>text", Strict(|call| joined(call, call.typed_values(), ""))),
     (
         "||",
         "bytea,bytea>bytea",
         Strict(|call| ok(call[0].text().to_owned() + call[1].text().trim_start_matches("\\x"))),
     ),
-    ("||", "jsonb,jsonb>jsonb varbit,varbit>varbit tsvector,tsvector>tsvector tsquery,tsquery>tsquery", Refused),
-    ("concat", "any...>text", Lenient(|call| joined(call, call.typed(), ""))),
-    ("concat_ws", "text,any...>text", Lenient(with_separator)),
+    ("||", "jsonb,jsonb>jsonb varbit,varbit>varbit tsvector,tsvector>tsvector tsquery,tsquery>tsquery", Unsupported),
+    ("concat", "any...>text", NonStrict(|call| joined(call, call.typed_values(), ""))),
+    ("concat_ws", "text,any...>text", NonStrict(with_separator)),
     ("length char_length character_length", "text>int4", Strict(|call| ok(length(call[0].text())))),
     ("octet_length", "text>int4 bpchar>int4", Strict(|call| ok(call[0].text().len() as i64))),
     ("length octet_length", "bytea>int4", Strict(|call| ok(call[0].text().len() as i64 / 2 - 1))),
@@ -48,10 +48,10 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("md5", "text>text", Strict(|call| ok(hex(&Md5::digest(call[0].text()))))),
     ("quote_ident", "text>text", Strict(|call| ok(quoted(call[0].text())))),
     ("quote_literal", "text>text anynonarray>text", Strict(|call| ok(literal(call[0].text())))),
-    ("format", "text>text text,any...>text", Lenient(format)),
+    ("format", "text>text text,any...>text", NonStrict(format)),
 ];
 
-/// Called before a text is made that may be far longer than the arguments.
+/// Checks the size limit. Call this before building a string that may be much longer than the arguments.
 pub(super) fn check_size(bytes: usize) -> Result {
     if bytes > SQL_VALUE_BYTES_MAX {
         return fail("54000", format!("a computed value has more than {SQL_VALUE_BYTES_MAX} bytes"));
@@ -63,14 +63,14 @@ fn length(text: &str) -> i64 {
     text.chars().count() as i64
 }
 
-/// Letter by letter, as the C library does it.
+/// Converts to lowercase one character at a time, as the C library does.
 pub(super) fn lower(text: &str) -> String {
-    text.chars().map(|letter| letter.to_lowercase().next().unwrap_or(letter)).collect()
+    text.chars().map(|c| c.to_lowercase().next().unwrap_or(c)).collect()
 }
 
 fn upper(text: &str) -> String {
-    let single = |letter: char| Some(letter.to_uppercase()).filter(|it| it.len() == 1).and_then(|mut it| it.next());
-    text.chars().map(|letter| single(letter).unwrap_or(letter)).collect()
+    let single = |c: char| Some(c.to_uppercase()).filter(|it| it.len() == 1).and_then(|mut it| it.next());
+    text.chars().map(|c| single(c).unwrap_or(c)).collect()
 }
 
 pub(super) fn joined<'a>(
@@ -85,23 +85,23 @@ pub(super) fn joined<'a>(
 }
 
 fn with_separator(call: &Call<'_>) -> Result<Value> {
-    if call[0].is_null() { Ok(Value::Null) } else { joined(call, call.typed().skip(1), call[0].text()) }
+    if call[0].is_null() { Ok(Value::Null) } else { joined(call, call.typed_values().skip(1), call[0].text()) }
 }
 
-fn split_after(text: &str, letters: i64) -> (&str, &str) {
-    text.split_at(text.char_indices().nth(letters.max(0) as usize).map_or(text.len(), |(at, _)| at))
+fn split_after(text: &str, count: i64) -> (&str, &str) {
+    text.split_at(text.char_indices().nth(count.max(0) as usize).map_or(text.len(), |(offset, _)| offset))
 }
 
-/// A negative place counts from the end.
-fn cut<'a>(call: &'a Call<'_>, place: i64) -> (&'a str, &'a str) {
-    split_after(call[0].text(), if place < 0 { length(call[0].text()) + place } else { place })
+/// Splits the first argument after `count` characters. A negative count is taken from the end.
+fn cut<'a>(call: &'a Call<'_>, count: i64) -> (&'a str, &'a str) {
+    split_after(call[0].text(), if count < 0 { length(call[0].text()) + count } else { count })
 }
 
 fn substring(call: &Call<'_>) -> Result<Value> {
     let start = call[1].int() - 1;
     match call[2] {
         Value::Int(..0) => fail("22011", "negative substring length not allowed"),
-        Value::Int(letters) => ok(split_after(split_after(call[0].text(), start + letters).0, start).1),
+        Value::Int(count) => ok(split_after(split_after(call[0].text(), start + count).0, start).1),
         _ => ok(split_after(call[0].text(), start).1),
     }
 }
@@ -111,8 +111,8 @@ fn or_space(value: &Value) -> &str {
 }
 
 fn trimmed(call: &Call<'_>) -> impl Fn(char) -> bool {
-    let letters: std::collections::BTreeSet<_> = or_space(&call[1]).chars().collect();
-    move |letter| letters.contains(&letter)
+    let characters: std::collections::BTreeSet<_> = or_space(&call[1]).chars().collect();
+    move |c| characters.contains(&c)
 }
 
 fn padded<'a>(call: &'a Call<'_>) -> Result<(&'a str, String)> {
@@ -123,7 +123,7 @@ fn padded<'a>(call: &'a Call<'_>) -> Result<(&'a str, String)> {
 }
 
 fn position(call: &Call<'_>) -> Result<Value> {
-    ok(call[0].text().find(call[1].text()).map_or(0, |at| length(&call[0].text()[..at]) + 1))
+    ok(call[0].text().find(call[1].text()).map_or(0, |offset| length(&call[0].text()[..offset]) + 1))
 }
 
 fn replace(call: &Call<'_>) -> Result<Value> {
@@ -140,18 +140,18 @@ fn translate(call: &Call<'_>) -> Result<Value> {
     for old in call[1].text().chars() {
         map.entry(old).or_insert(new.next());
     }
-    ok(call[0].text().chars().filter_map(|letter| *map.get(&letter).unwrap_or(&Some(letter))).collect::<String>())
+    ok(call[0].text().chars().filter_map(|c| *map.get(&c).unwrap_or(&Some(c))).collect::<String>())
 }
 
 fn split_part(call: &Call<'_>) -> Result<Value> {
-    let (text, separator, place) = (call[0].text(), call[1].text(), call[2].int());
-    if place == 0 {
+    let (text, separator, field) = (call[0].text(), call[1].text(), call[2].int());
+    if field == 0 {
         return fail("22023", "field position must not be zero");
     }
     if separator.is_empty() {
-        return ok(if place.abs() == 1 { text } else { "" });
+        return ok(if field.abs() == 1 { text } else { "" });
     }
-    let index = if place > 0 { place - 1 } else { text.split(separator).count() as i64 + place };
+    let index = if field > 0 { field - 1 } else { text.split(separator).count() as i64 + field };
     ok(usize::try_from(index).ok().and_then(|index| text.split(separator).nth(index)).unwrap_or(""))
 }
 
@@ -163,7 +163,7 @@ fn repeat(call: &Call<'_>) -> Result<Value> {
 
 fn character(call: &Call<'_>) -> Result<Value> {
     match u32::try_from(call[0].int()).map(char::from_u32) {
-        Ok(Some(letter @ '\u{1}'..)) => ok(letter.to_string()),
+        Ok(Some(c @ '\u{1}'..)) => ok(c.to_string()),
         Ok(_) => fail("54000", "requested character not valid for encoding"),
         Err(_) => fail("22023", "character number must be positive"),
     }
@@ -174,11 +174,11 @@ fn literal(text: &str) -> String {
 }
 
 fn format(call: &Call<'_>) -> Result<Value> {
-    let (mut out, mut letters, mut arguments) = (String::new(), call[0].text().chars(), call.typed().skip(1));
-    while let Some(letter) = letters.next() {
-        let kind = if letter == '%' { letters.next() } else { Some('%') };
+    let (mut out, mut chars, mut arguments) = (String::new(), call[0].text().chars(), call.typed_values().skip(1));
+    while let Some(c) = chars.next() {
+        let kind = if c == '%' { chars.next() } else { Some('%') };
         if kind == Some('%') {
-            out.push(letter);
+            out.push(c);
             continue;
         }
         out += &match (kind, arguments.next()) {
@@ -188,7 +188,7 @@ fn format(call: &Call<'_>) -> Result<Value> {
             (Some('I'), Some((ty, value))) => quoted(&call.caller.zone.print(ty, value)?),
             (Some('L'), Some((_, Value::Null))) => "NULL".to_owned(),
             (Some('L'), Some((ty, value))) => literal(&call.caller.zone.print(ty, value)?),
-            _ => return refuse("specifiers in format() but %s, %I and %L"),
+            _ => return unsupported("specifiers in format() but %s, %I and %L"),
         };
         check_size(out.len())?;
     }

@@ -1,12 +1,12 @@
-//! The session and the catalogue.
+//! Functions that report on the session and the catalog.
 
-use super::Body::{Lenient, Set, Strict, Volatile};
+use super::Body::{NonStrict, Set, Strict, Volatile};
 use super::{Call, Entry, Rows, ok, rows_of};
 use crate::console::error::{Result, SqlError};
 use crate::console::sql::catalog::{Origin, Relation};
 use crate::console::sql::errors::fail;
 use crate::console::sql::syntax::parse_name;
-use crate::console::sql::syntax::words::{RESERVED, SPECIAL, quoted};
+use crate::console::sql::syntax::keywords::{RESERVED, COLUMN_NAME_KEYWORDS, quoted};
 use crate::console::sql::types::array::Array;
 use crate::console::sql::types::{NAME, REGCLASS, REGTYPE, TEXT, Value};
 use crate::pg_text::scalar::print_uuid;
@@ -16,7 +16,7 @@ use std::cell::RefCell;
 const PRIVILEGES: &str = "text,text>bool oid,text>bool name,text,text>bool name,oid,text>bool";
 const COLUMN_PRIVILEGES: &str = "text,text,text>bool oid,text,text>bool oid,int2,text>bool name,text,text,text>bool";
 const VISIBLE: &str = "pg_type_is_visible pg_function_is_visible pg_collation_is_visible pg_opclass_is_visible";
-/// Of what the console has none, or does not know.
+/// Functions that return the definitions of objects that the console does not have or does not know.
 const DEFINITIONS: &str = "pg_get_viewdef pg_get_partkeydef pg_get_triggerdef pg_get_ruledef pg_get_functiondef \
     pg_get_function_result pg_get_function_arguments pg_get_function_identity_arguments pg_get_statisticsobjdef \
     pg_get_statisticsobjdef_columns";
@@ -37,29 +37,29 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("pg_client_encoding getdatabaseencoding", ">name", Strict(|_| ok("UTF8"))),
     ("pg_my_temp_schema", ">oid", Strict(|_| ok(0))),
     ("pg_is_other_temp_schema pg_relation_is_publishable", "oid>bool", Strict(|_| ok(false))),
-    ("pg_typeof", "any>regtype", Lenient(|call| ok(i64::from(call.type_of(0).for_clients())))),
-    ("format_type", "oid,int4>text", Lenient(format_type)),
-    ("to_regclass", "text>regclass", Strict(|call| ok(call.caller.catalog().number(REGCLASS, call[0].text()).ok()))),
-    ("to_regtype", "text>regtype", Strict(|call| ok(call.caller.catalog().number(REGTYPE, call[0].text()).ok()))),
+    ("pg_typeof", "any>regtype", NonStrict(|call| ok(i64::from(call.type_of(0).client_oid())))),
+    ("format_type", "oid,int4>text", NonStrict(format_type)),
+    ("to_regclass", "text>regclass", Strict(|call| ok(call.caller.catalog().parse_reference(REGCLASS, call[0].text()).ok()))),
+    ("to_regtype", "text>regtype", Strict(|call| ok(call.caller.catalog().parse_reference(REGTYPE, call[0].text()).ok()))),
     ("pg_table_is_visible", "oid>bool", Strict(|call| ok(call.caller.catalog().is_visible(call[0].int())))),
     (VISIBLE, "oid>bool", Strict(|_| ok(true))),
     ("pg_get_expr", "pg_node_tree,oid>text pg_node_tree,oid,bool>text", Strict(|call| ok(call[0].clone()))),
     ("pg_get_indexdef", "oid>text oid,int4,bool>text", Strict(index_definition)),
     ("pg_get_constraintdef", "oid>text oid,bool>text", Strict(constraint_definition)),
-    (DEFINITIONS, "oid>text oid,bool>text", Strict(nothing)),
-    ("obj_description shobj_description", "oid>text oid,name>text", Strict(nothing)),
-    ("col_description", "oid,int4>text", Strict(nothing)),
+    (DEFINITIONS, "oid>text oid,bool>text", Strict(null)),
+    ("obj_description shobj_description", "oid>text oid,name>text", Strict(null)),
+    ("col_description", "oid,int4>text", Strict(null)),
     ("pg_tablespace_location", "oid>text", Strict(|_| ok(""))),
-    (SIZES, "regclass>int8", Strict(nothing)),
-    ("pg_database_size", "name>int8 oid>int8", Strict(nothing)),
-    ("pg_stat_get_numscans", "oid>int8", Strict(nothing)),
+    (SIZES, "regclass>int8", Strict(null)),
+    ("pg_database_size", "name>int8 oid>int8", Strict(null)),
+    ("pg_stat_get_numscans", "oid>int8", Strict(null)),
     ("pg_size_pretty", "int8>text", Strict(pretty_size)),
-    ("has_table_privilege has_any_column_privilege", PRIVILEGES, Strict(|call| may(call, call.values.len() - 2))),
-    ("has_column_privilege", COLUMN_PRIVILEGES, Strict(|call| may(call, call.values.len() - 3))),
+    ("has_table_privilege has_any_column_privilege", PRIVILEGES, Strict(|call| has_privilege(call, call.values.len() - 2))),
+    ("has_column_privilege", COLUMN_PRIVILEGES, Strict(|call| has_privilege(call, call.values.len() - 3))),
     ("has_schema_privilege has_database_privilege pg_has_role", PRIVILEGES, Strict(|_| ok(true))),
     ("pg_partition_ancestors", "regclass>relid:regclass", Set(|_| Ok(rows_of(Vec::new())))),
     ("parse_ident", "text>_text", Strict(identifiers)),
-    ("pg_get_keywords", ">word:text,catcode:char", Set(key_words)),
+    ("pg_get_keywords", ">word:text,catcode:char", Set(keywords)),
     ("gen_random_uuid", ">uuid", Volatile(random_uuid)),
 ];
 
@@ -73,7 +73,7 @@ fn random_uuid(_: &Call<'_>) -> Result<Value> {
     ok(print_uuid((random_bits() & !(0xf << 76 | 3 << 62) | 4 << 76 | 2 << 62).to_be_bytes()))
 }
 
-fn nothing(_: &Call<'_>) -> Result<Value> {
+fn null(_: &Call<'_>) -> Result<Value> {
     Ok(Value::Null)
 }
 
@@ -85,7 +85,7 @@ fn version(call: &Call<'_>) -> Result<Value> {
 
 fn schemas(call: &Call<'_>) -> Result<Value> {
     let path = call.caller.catalog().path().into_iter().skip(usize::from(!call[0].is_true()));
-    ok(Array::of(NAME, path.map(Value::from).collect()))
+    ok(Array::new(NAME, path.map(Value::from).collect()))
 }
 
 fn is_standby(call: &Call<'_>) -> Result<Value> {
@@ -94,7 +94,7 @@ fn is_standby(call: &Call<'_>) -> Result<Value> {
 
 fn setting(call: &Call<'_>) -> Result<Value> {
     match call.caller.context.setting(call[0].text()) {
-        // SQLAlchemy compares each table's with it.
+        // SQLAlchemy compares each table's access method with this setting.
         None if call[0].text() == "default_table_access_method" => ok("heap"),
         None if !call[1].is_true() => {
             fail("42704", format!("unrecognized configuration parameter \"{}\"", call[0].text()))
@@ -119,16 +119,16 @@ fn key_names(table: &Relation) -> Vec<String> {
 
 fn index_definition(call: &Call<'_>) -> Result<Value> {
     let catalog = call.caller.catalog();
-    let Some(table) = catalog.keyed().find(|table| table.index_oid() == call[0].int()) else { return nothing(call) };
+    let Some(table) = catalog.relations_with_key().find(|table| table.index_oid() == call[0].int()) else { return null(call) };
     ok(match usize::try_from(call[1].int() - 1) {
         Ok(index) => key_names(table).get(index).cloned().unwrap_or_default(),
-        Err(_) if call[2].is_true() => table.index_definition(&catalog.name(REGCLASS, table.oid)),
+        Err(_) if call[2].is_true() => table.index_definition(&catalog.format_reference(REGCLASS, table.oid)),
         Err(_) => table.index_definition(&table.full_name()),
     })
 }
 
 fn constraint_definition(call: &Call<'_>) -> Result<Value> {
-    let table = call.caller.catalog().keyed().find(|table| table.constraint_oid() == call[0].int());
+    let table = call.caller.catalog().relations_with_key().find(|table| table.constraint_oid() == call[0].int());
     ok(table.map(|table| format!("PRIMARY KEY ({})", key_names(table).join(", "))))
 }
 
@@ -143,24 +143,24 @@ fn pretty_size(call: &Call<'_>) -> Result<Value> {
     ok(format!("{} PB", (halves + halves.signum()) / 2))
 }
 
-/// Only tables of one's own take writes.
-fn may(call: &Call<'_>, table_at: usize) -> Result<Value> {
+/// Implements the `has_*_privilege` functions for tables and columns. Only local tables are writable.
+fn has_privilege(call: &Call<'_>, table_index: usize) -> Result<Value> {
     let catalog = call.caller.catalog();
     let oid =
-        if let Value::Text(name) = &call[table_at] { catalog.number(REGCLASS, name)? } else { call[table_at].int() };
+        if let Value::Text(name) = &call[table_index] { catalog.parse_reference(REGCLASS, name)? } else { call[table_index].int() };
     let reads = call[call.values.len() - 1].text().to_ascii_lowercase().contains("select");
     ok(catalog.relation(oid).map(|relation| match &relation.origin {
-        Origin::Table(table) => call.caller.context.may_read().is_ok() && (reads || table.is_local),
+        Origin::Table(table) => call.caller.context.check_read_privilege().is_ok() && (reads || table.is_local),
         _ => reads,
     }))
 }
 
 fn identifiers(call: &Call<'_>) -> Result<Value> {
     let invalid = |_| SqlError::new("22023", format!("string is not a valid identifier: \"{}\"", call[0].text()));
-    ok(Array::of(TEXT, parse_name(call[0].text()).map_err(invalid)?.parts.into_iter().map(Value::from).collect()))
+    ok(Array::new(TEXT, parse_name(call[0].text()).map_err(invalid)?.parts.into_iter().map(Value::from).collect()))
 }
 
-fn key_words(_: &Call<'_>) -> Result<Rows> {
-    let words = RESERVED.into_iter().map(|word| (word, "R")).chain(SPECIAL.into_iter().map(|word| (word, "C")));
+fn keywords(_: &Call<'_>) -> Result<Rows> {
+    let words = RESERVED.into_iter().map(|word| (word, "R")).chain(COLUMN_NAME_KEYWORDS.into_iter().map(|word| (word, "C")));
     Ok(Box::new(words.map(|(word, category)| Ok(vec![word.into(), category.into()]))))
 }

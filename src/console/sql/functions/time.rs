@@ -1,9 +1,9 @@
 //! Dates, times and intervals.
 
-use super::Body::{Refused, Set, Strict, Volatile};
+use super::Body::{Unsupported, Set, Strict, Volatile};
 use super::{Call, Entry, Rows, ok};
 use crate::console::error::Result;
-use crate::console::sql::errors::{division_by_zero, fail, refuse};
+use crate::console::sql::errors::{division_by_zero, fail, unsupported};
 use crate::console::sql::types::calendar::{self, DAY, HOUR, MINUTE, SECOND, UNIX_EPOCH, is_infinite, overflow};
 use crate::console::sql::types::cast::cast;
 use crate::console::sql::types::interval::{Interval, micros_of, unit};
@@ -11,9 +11,9 @@ use crate::console::sql::types::numeric::Numeric;
 use crate::console::sql::types::zone::Zone;
 use crate::console::sql::types::{DATE, FLOAT8, NUMERIC, TIME, TIMESTAMP, TIMESTAMPTZ, Type, Value};
 
-const MOVED: &str =
+const PLUS_INTERVAL: &str =
     "timestamp,interval>timestamp timestamptz,interval>timestamptz date,interval>timestamp time,interval>time";
-const MOVED_TURNED: &str =
+const INTERVAL_PLUS: &str =
     "interval,timestamp>timestamp interval,timestamptz>timestamptz interval,date>timestamp interval,time>time";
 const BETWEEN: &str = "timestamp,timestamp>interval timestamptz,timestamptz>interval";
 const EXTRACTED: &str =
@@ -27,10 +27,10 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("+", "int4,date>date", Strict(|call| days_later(call[1].int(), call[0].int()))),
     ("-", "date,int4>date", Strict(|call| days_later(call[0].int(), -call[1].int()))),
     ("-", "date,date>int4", Strict(|call| ok(difference(call)?))),
-    ("+", "date,time>timestamp", Strict(|call| moved(call, 0, Interval::new(0, 0, call[1].int().into())?))),
-    ("+", MOVED, Strict(|call| moved(call, 0, call[1].interval()))),
-    ("+", MOVED_TURNED, Strict(|call| moved(call, 1, call[0].interval()))),
-    ("-", MOVED, Strict(|call| moved(call, 0, call[1].interval().negated()?))),
+    ("+", "date,time>timestamp", Strict(|call| add_interval(call, 0, Interval::new(0, 0, call[1].int().into())?))),
+    ("+", PLUS_INTERVAL, Strict(|call| add_interval(call, 0, call[1].interval()))),
+    ("+", INTERVAL_PLUS, Strict(|call| add_interval(call, 1, call[0].interval()))),
+    ("-", PLUS_INTERVAL, Strict(|call| add_interval(call, 0, call[1].interval().negated()?))),
     ("-", BETWEEN, Strict(|call| difference(call).and_then(in_days))),
     ("-", "time,time>interval", Strict(|call| ok(Interval::new(0, 0, difference(call)?.into())?))),
     ("+", "interval,interval>interval", Strict(|call| ok(call[0].interval().plus(call[1].interval())?))),
@@ -43,14 +43,14 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("localtimestamp", ">timestamp", Strict(|call| ok(local_now(call)))),
     ("current_date", ">date", Strict(|call| ok(local_now(call).div_euclid(DAY)))),
     ("localtime", ">time", Strict(|call| ok(local_now(call).rem_euclid(DAY)))),
-    ("statement_timestamp", ">timestamptz", Strict(|call| ok(since_2000(call.caller.began_micros)))),
+    ("statement_timestamp", ">timestamptz", Strict(|call| ok(since_2000(call.caller.started_at_micros)))),
     ("clock_timestamp", ">timestamptz", Volatile(|_| ok(since_2000(crate::console::now_micros())))),
     ("extract", EXTRACTED, Strict(extract)),
     ("date_part", PARTS, Strict(|call| cast(&extract(call)?, NUMERIC, FLOAT8, Zone::default()))),
     ("date_part", "text,date>float8", Strict(date_part)),
     ("date_trunc", "text,timestamp>timestamp text,timestamptz>timestamptz", Strict(truncate)),
     ("date_trunc", "text,timestamptz,text>timestamptz", Strict(truncate)),
-    ("date_trunc", "text,interval>interval", Refused),
+    ("date_trunc", "text,interval>interval", Unsupported),
     ("date_bin", BINS, Strict(bin)),
     ("timezone", "text,timestamp>timestamptz text,timestamptz>timestamp", Strict(at_zone)),
     ("to_timestamp", "float8>timestamptz", Strict(from_epoch)),
@@ -65,11 +65,11 @@ fn since_2000(micros: u64) -> i64 {
 }
 
 fn now(call: &Call<'_>) -> i64 {
-    since_2000(call.caller.context.began_micros())
+    since_2000(call.caller.context.started_at_micros())
 }
 
 fn local_now(call: &Call<'_>) -> i64 {
-    call.caller.zone.local(now(call))
+    call.caller.zone.to_local(now(call))
 }
 
 fn days_later(date: i64, days: i64) -> Result<Value> {
@@ -87,10 +87,10 @@ fn in_days(micros: i64) -> Result<Value> {
     ok(Interval::new(0, (micros / DAY).into(), (micros % DAY).into())?)
 }
 
-fn moved(call: &Call<'_>, index: usize, interval: Interval) -> Result<Value> {
+fn add_interval(call: &Call<'_>, index: usize, interval: Interval) -> Result<Value> {
     match call.type_of(index) {
         TIME => ok((call[index].int() + interval.micros % DAY).rem_euclid(DAY)),
-        ty => ok(call.zone_of(index).later(cast(&call[index], ty, call.ty, Zone::default())?.int(), interval)?),
+        ty => ok(call.zone_of(index).add_interval(cast(&call[index], ty, call.ty, Zone::default())?.int(), interval)?),
     }
 }
 
@@ -100,10 +100,10 @@ fn divide(call: &Call<'_>) -> Result<Value> {
 }
 
 fn extract(call: &Call<'_>) -> Result<Value> {
-    let (unit, east) = (unit(call[0].text()), call.zone_of(1).east(call[1].int()));
+    let (unit, utc_offset) = (unit(call[0].text()), call.zone_of(1).utc_offset(call[1].int()));
     match (call.type_of(1), unit.as_str()) {
-        (TIMESTAMPTZ, "timezone") => ok((!is_infinite(call[1].int())).then(|| Numeric::whole(east / SECOND))),
-        (TIMESTAMPTZ, unit) if unit != "epoch" => field(unit, TIMESTAMPTZ, &(call[1].int() + east).into()),
+        (TIMESTAMPTZ, "timezone") => ok((!is_infinite(call[1].int())).then(|| Numeric::integer(utc_offset / SECOND))),
+        (TIMESTAMPTZ, unit) if unit != "epoch" => field(unit, TIMESTAMPTZ, &(call[1].int() + utc_offset).into()),
         (ty, unit) => field(unit, ty, &call[1]),
     }
 }
@@ -118,22 +118,22 @@ fn date_part(call: &Call<'_>) -> Result<Value> {
 }
 
 fn field(unit: &str, ty: Type, value: &Value) -> Result<Value> {
-    let moment = value.int();
-    if is_infinite(moment) {
+    let time = value.int();
+    if is_infinite(time) {
         field(unit, ty, &Value::Int(0))?;
-        let grows = matches!(unit, "epoch" | "year" | "isoyear" | "decade" | "century" | "millennium");
-        return ok(grows.then_some(if moment > 0 { Numeric::Infinity } else { Numeric::NegativeInfinity }));
+        let is_monotonic = matches!(unit, "epoch" | "year" | "isoyear" | "decade" | "century" | "millennium");
+        return ok(is_monotonic.then_some(if time > 0 { Numeric::Infinity } else { Numeric::NegativeInfinity }));
     }
     let number = match (value, ty, unit) {
         (Value::Interval(interval), _, _) => interval_field(unit, *interval),
-        (_, DATE, "epoch") => Some(Numeric::whole((moment - UNIX_EPOCH) * 86_400)),
-        (_, DATE, _) => date_field(unit, moment).map(Numeric::whole),
-        (_, TIME, "epoch") => Some(Numeric::scaled(moment.into(), 6)),
-        (_, TIME, _) => clock_field(unit, moment),
-        (_, _, "epoch") => Some(Numeric::scaled(i128::from(moment) - i128::from(UNIX_EPOCH * DAY), 6)),
-        _ => clock_field(unit, moment.rem_euclid(DAY)).or(date_field(unit, moment.div_euclid(DAY)).map(Numeric::whole)),
+        (_, DATE, "epoch") => Some(Numeric::integer((time - UNIX_EPOCH) * 86_400)),
+        (_, DATE, _) => date_field(unit, time).map(Numeric::integer),
+        (_, TIME, "epoch") => Some(Numeric::scaled(time.into(), 6)),
+        (_, TIME, _) => clock_field(unit, time),
+        (_, _, "epoch") => Some(Numeric::scaled(i128::from(time) - i128::from(UNIX_EPOCH * DAY), 6)),
+        _ => clock_field(unit, time.rem_euclid(DAY)).or(date_field(unit, time.div_euclid(DAY)).map(Numeric::integer)),
     };
-    number.map_or_else(|| refuse(format_args!("the unit \"{unit}\" for type {ty}")), ok)
+    number.map_or_else(|| unsupported(format_args!("the unit \"{unit}\" for type {ty}")), ok)
 }
 
 fn clock_field(unit: &str, micros: i64) -> Option<Numeric> {
@@ -173,9 +173,9 @@ pub(super) fn date_field(unit: &str, days: i64) -> Option<i64> {
 
 fn interval_field(unit: &str, interval: Interval) -> Option<Numeric> {
     match unit {
-        "year" => Some(Numeric::whole(interval.months / 12)),
-        "month" => Some(Numeric::whole(interval.months % 12)),
-        "day" => Some(Numeric::whole(interval.days)),
+        "year" => Some(Numeric::integer(interval.months / 12)),
+        "month" => Some(Numeric::integer(interval.months % 12)),
+        "day" => Some(Numeric::integer(interval.days)),
         // Here a year has 365.25 days, not twelve times 30.
         "epoch" => {
             Some(Numeric::scaled(interval.length() + i128::from(interval.months / 12) * i128::from(126 * HOUR), 6))
@@ -185,15 +185,15 @@ fn interval_field(unit: &str, interval: Interval) -> Option<Numeric> {
 }
 
 fn truncate(call: &Call<'_>) -> Result<Value> {
-    let (unit, moment) = (unit(call[0].text()), call[1].int());
-    if is_infinite(moment) {
-        return ok(moment);
+    let (unit, time) = (unit(call[0].text()), call[1].int());
+    if is_infinite(time) {
+        return ok(time);
     }
     let zone = if call[2].is_null() { call.zone_of(1) } else { Zone::named(call[2].text())? };
-    let days = zone.local(moment).div_euclid(DAY);
+    let days = zone.to_local(time).div_euclid(DAY);
     let (year, month, _) = calendar::civil(days);
     let first = match (unit.as_str(), micros_of(&unit)) {
-        (_, Some(step)) => return ok(moment - zone.local(moment).rem_euclid(step)),
+        (_, Some(step)) => return ok(time - zone.to_local(time).rem_euclid(step)),
         ("day", _) => days,
         ("week", _) => days - calendar::weekday(days),
         ("month", _) => calendar::days(year, month, 1),
@@ -204,13 +204,13 @@ fn truncate(call: &Call<'_>) -> Result<Value> {
         ("millennium", _) => calendar::days(year - (year - 1).rem_euclid(1_000), 1, 1),
         _ => return fail("22023", format!("unit \"{unit}\" not recognized for type {}", call.ty)),
     };
-    ok(zone.moment(calendar::timestamp(first, 0)?)?)
+    ok(zone.to_utc(calendar::timestamp(first, 0)?)?)
 }
 
 fn bin(call: &Call<'_>) -> Result<Value> {
-    let (stride, moment, origin) = (call[0].interval(), call[1].int(), call[2].int());
-    if is_infinite(moment) {
-        return ok(moment);
+    let (stride, time, origin) = (call[0].interval(), call[1].int(), call[2].int());
+    if is_infinite(time) {
+        return ok(time);
     }
     if stride.months != 0 {
         return fail("0A000", "timestamps cannot be binned into intervals containing months or years");
@@ -218,13 +218,13 @@ fn bin(call: &Call<'_>) -> Result<Value> {
     if stride.length() <= 0 || is_infinite(origin) {
         return fail("22008", "the stride must be greater than zero, and the origin finite");
     }
-    let start = i128::from(moment) - (i128::from(moment) - i128::from(origin)).rem_euclid(stride.length());
+    let start = i128::from(time) - (i128::from(time) - i128::from(origin)).rem_euclid(stride.length());
     ok(calendar::timestamp(0, start.try_into().map_err(|_| overflow("timestamp"))?)?)
 }
 
 fn at_zone(call: &Call<'_>) -> Result<Value> {
     let zone = Zone::named(call[0].text())?;
-    ok(if call.ty == TIMESTAMP { zone.local(call[1].int()) } else { zone.moment(call[1].int())? })
+    ok(if call.ty == TIMESTAMP { zone.to_local(call[1].int()) } else { zone.to_utc(call[1].int())? })
 }
 
 fn from_epoch(call: &Call<'_>) -> Result<Value> {
@@ -241,11 +241,11 @@ fn make_date(call: &Call<'_>) -> Result<Value> {
     ok(calendar::parse(DATE, &text).map_err(|_| overflow("date field value"))?)
 }
 
-/// Field by field, borrowing from the earlier one's month.
+/// Subtracts field by field, borrowing days from the month of the earlier timestamp.
 fn age(call: &Call<'_>) -> Result<Value> {
     let sign = difference(call)?.signum();
     let (early, late) = (call[0].int().min(call[1].int()), call[0].int().max(call[1].int()));
-    let (early, late) = (call.zone_of(0).local(early), call.zone_of(0).local(late));
+    let (early, late) = (call.zone_of(0).to_local(early), call.zone_of(0).to_local(late));
     let (from, to) = (calendar::civil(early.div_euclid(DAY)), calendar::civil(late.div_euclid(DAY)));
     let micros = late.rem_euclid(DAY) - early.rem_euclid(DAY);
     let (mut months, mut days) = ((to.0 - from.0) * 12 + to.1 - from.1, to.2 - from.2 + micros.div_euclid(DAY));
@@ -260,9 +260,9 @@ fn series(call: &Call<'_>) -> Result<Rows> {
     if step.length() == 0 {
         return super::arithmetic::zero_step();
     }
-    let moments = std::iter::successors(Some(Ok(call[0].int())), move |it: &Result<i64>| {
-        it.as_ref().ok().map(|moment| zone.later(*moment, step))
+    let times = std::iter::successors(Some(Ok(call[0].int())), move |it: &Result<i64>| {
+        it.as_ref().ok().map(|time| zone.add_interval(*time, step))
     });
-    let moments = moments.take_while(move |it| !it.as_ref().is_ok_and(|it| it.cmp(&end) == step.length().cmp(&0)));
-    Ok(Box::new(moments.map(|moment| Ok(vec![moment?.into()]))))
+    let times = times.take_while(move |it| !it.as_ref().is_ok_and(|it| it.cmp(&end) == step.length().cmp(&0)));
+    Ok(Box::new(times.map(|time| Ok(vec![time?.into()]))))
 }

@@ -1,4 +1,4 @@
-//! Some rows, as columns of Arrow's.
+//! Chunks: batches of rows, stored as Arrow columns.
 
 use super::memory::Budget;
 use crate::console::database::Values;
@@ -41,7 +41,7 @@ pub fn value_at(ty: Type, array: &dyn Array, row: usize) -> Result<Value> {
     })
 }
 
-/// A column of these values. Texts are what can be large, so they are accounted for as they come.
+/// Builds a column from these values. Only text values can be large, so they are charged to the budget as they are appended.
 pub fn build(
     ty: Type,
     rows: usize,
@@ -83,12 +83,12 @@ impl Chunk {
         self.columns.iter().find(|(column, _)| column.id == id)
     }
 
-    fn needed(&self, id: u32) -> Result<&(Column, ArrayRef)> {
+    fn require(&self, id: u32) -> Result<&(Column, ArrayRef)> {
         self.find(id).ok_or_else(|| internal("an operator lacks a column"))
     }
 
-    /// With more columns; `value` gets this chunk, the number of the new column, and the row.
-    pub fn with(
+    /// Appends columns. `value` receives this chunk, the index of the new column, and the row index.
+    pub fn with_columns(
         mut self,
         columns: &[Column],
         budget: &mut Budget,
@@ -101,10 +101,10 @@ impl Chunk {
         Ok(self)
     }
 
-    pub fn keep(&self, columns: &[Column]) -> Result<Self> {
+    pub fn project(&self, columns: &[Column]) -> Result<Self> {
         Ok(Self {
             rows: self.rows,
-            columns: columns.iter().map(|it| self.needed(it.id).cloned()).collect::<Result<_>>()?,
+            columns: columns.iter().map(|it| self.require(it.id).cloned()).collect::<Result<_>>()?,
         })
     }
 
@@ -121,11 +121,11 @@ impl Chunk {
         Self { rows, columns: self.columns.iter().map(|(column, array)| (*column, array.slice(start, rows))).collect() }
     }
 
-    pub fn pieces(self, rows: usize) -> impl Iterator<Item = Self> + Send {
+    pub fn slices(self, rows: usize) -> impl Iterator<Item = Self> + Send {
         (0..self.rows).step_by(rows).map(move |start| self.slice(start, rows.min(self.rows - start)))
     }
 
-    /// Of chunks with the same columns.
+    /// Concatenates chunks that have the same columns.
     pub fn concat(chunks: &[Self]) -> Result<Self> {
         let columns =
             chunks.iter().take(1).flat_map(|first| first.columns.iter().enumerate()).map(|(index, (column, _))| {
@@ -144,25 +144,25 @@ impl Chunk {
         texts as usize + (self.rows * 8 + 256) * self.columns.len() + size_of::<Self>()
     }
 
-    /// The most bytes that one of its rows can have.
+    /// Returns an upper bound on the size of one row, in bytes.
     pub fn width(&self) -> usize {
         let longest = |offsets: &[i64]| offsets.windows(2).map(|ends| ends[1] - ends[0]).max().unwrap_or(0) as usize;
         self.offsets().map(longest).sum::<usize>() + 8 * self.columns.len()
     }
 
-    /// How often one of its rows may be repeated in a chunk.
-    pub fn repeats(&self) -> usize {
+    /// Returns how many copies of one of its rows fit in a chunk.
+    pub fn max_repeats(&self) -> usize {
         (SQL_CHUNK_BYTES / self.width().max(1)).clamp(1, SQL_CHUNK_ROWS)
     }
 
-    /// These columns as a client gets them.
+    /// Returns these columns as rows in text format, for the client.
     pub fn print(&self, columns: &[Column]) -> Result<Vec<Values>> {
         let mut rows: Vec<_> = (0..self.rows).map(|_| Values::with_capacity(columns.len())).collect();
         for column in columns {
-            let array = &self.needed(column.id)?.1;
+            let array = &self.require(column.id)?.1;
             let texts = array
                 .as_string_opt::<i64>()
-                .map(|texts| (texts.value_offsets(), Bytes::from_owner(Shared(texts.values().clone()))));
+                .map(|texts| (texts.value_offsets(), Bytes::from_owner(SharedBuffer(texts.values().clone()))));
             for (index, row) in rows.iter_mut().enumerate() {
                 row.push(match &texts {
                     _ if array.is_null(index) => None,
@@ -175,10 +175,10 @@ impl Chunk {
     }
 }
 
-/// Lets a client's values point into a column.
-struct Shared(arrow::buffer::Buffer);
+/// Lets the values for a client borrow from a column's buffer.
+struct SharedBuffer(arrow::buffer::Buffer);
 
-impl AsRef<[u8]> for Shared {
+impl AsRef<[u8]> for SharedBuffer {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }

@@ -1,10 +1,10 @@
-//! The value of an expression in one row.
+//! Evaluates expressions for one row.
 
 use super::chunk::value_at;
 use super::{Chunk, Env};
 use crate::console::error::Result;
 use crate::console::sql::errors::{fail, internal};
-use crate::console::sql::expr::{Comparison, Expr, Ids, Op, Subquery, Use};
+use crate::console::sql::expr::{Comparison, Expr, ColumnIds, Op, Subquery, SubqueryKind};
 use crate::console::sql::functions::{Body, Call, Overload};
 use crate::console::sql::types::array::Array;
 use crate::console::sql::types::cast::cast;
@@ -23,9 +23,9 @@ pub struct Row<'a> {
     env: &'a Env,
     chunk: &'a Chunk,
     index: usize,
-    /// Columns whose values are these, whatever the chunk has.
-    pub replaced: &'a [(u32, Value)],
-    held: &'a Value,
+    /// Column values that override those in the chunk.
+    pub overrides: &'a [(u32, Value)],
+    let_value: &'a Value,
     item: &'a Value,
 }
 
@@ -37,8 +37,8 @@ fn is_among(key: &Value, keys: &HashSet<Value>) -> Value {
     }
 }
 
-/// `AND` or `OR`: the first that is `decisive` ends it; else one that is NULL makes it NULL.
-fn connect(decisive: bool, tests: &mut dyn Iterator<Item = Result<Value>>) -> Result<Value> {
+/// Evaluates `AND` or `OR`. The first operand that equals `decisive` determines the result; otherwise any NULL operand makes it NULL.
+fn and_or(decisive: bool, tests: &mut dyn Iterator<Item = Result<Value>>) -> Result<Value> {
     let mut result = Value::Bool(!decisive);
     for test in tests {
         match test? {
@@ -52,18 +52,18 @@ fn connect(decisive: bool, tests: &mut dyn Iterator<Item = Result<Value>>) -> Re
 
 impl<'a> Row<'a> {
     pub fn new(env: &'a Env, chunk: &'a Chunk, index: usize) -> Self {
-        Self { env, chunk, index, replaced: &[], held: &Value::Null, item: &Value::Null }
+        Self { env, chunk, index, overrides: &[], let_value: &Value::Null, item: &Value::Null }
     }
 
-    pub fn with(self, replaced: &'a [(u32, Value)]) -> Self {
-        Self { replaced, ..self }
+    pub fn with_overrides(self, overrides: &'a [(u32, Value)]) -> Self {
+        Self { overrides, ..self }
     }
 
     pub fn zone(&self) -> Zone {
         self.env.execution.caller.zone
     }
 
-    pub fn meets(&self, conditions: &[Expr]) -> Result<bool> {
+    pub fn satisfies(&self, conditions: &[Expr]) -> Result<bool> {
         for condition in conditions {
             if !self.value(condition)?.is_true() {
                 return Ok(false);
@@ -85,7 +85,7 @@ impl<'a> Row<'a> {
             bytes += value.bytes();
             values.push(value);
         }
-        // Some values take as long as a chunk of others.
+        // Large values can take as long as a whole chunk of small ones.
         if bytes > SQL_CHUNK_BYTES / 1_024 {
             self.env.tick()?;
         }
@@ -99,13 +99,13 @@ impl<'a> Row<'a> {
             Op::Constant(value) => Ok(value.clone()),
             Op::Parameter(index) => Ok(self.env.execution.parameters.get(*index).cloned().unwrap_or_default()),
             Op::Call(overload) => self.call(overload, args, expr.ty),
-            Op::Next(sequence) => self.env.execution.caller.next_number(sequence),
+            Op::NextVal(sequence) => self.env.execution.caller.next_value(sequence),
             Op::Cast { is_explicit } => {
                 modifier::apply(expr.ty, expr.modifier, self.cast(&args[0], expr.ty)?, *is_explicit)
             }
             Op::Key => order::key(args[0].ty, &self.value(&args[0])?),
             Op::Compare(comparison) => self.compare(*comparison, &args[0], &args[1]),
-            Op::And | Op::Or => connect(expr.op == Op::Or, &mut args.iter().map(|arg| self.value(arg))),
+            Op::And | Op::Or => and_or(expr.op == Op::Or, &mut args.iter().map(|arg| self.value(arg))),
             Op::Not => self.value(&args[0]).map(|value| (!value.is_null()).then(|| !value.is_true()).into()),
             Op::Is(truth) => self.value(&args[0]).map(|value| (value == (*truth).into()).into()),
             Op::Case => self.case(args),
@@ -113,31 +113,31 @@ impl<'a> Row<'a> {
                 let mut values = args.iter().map(|arg| self.value(arg));
                 values.find(|value| !matches!(value, Ok(Value::Null))).unwrap_or(Ok(Value::Null))
             }
-            Op::Extreme(wanted) => self.extreme(*wanted, expr),
-            Op::Array => Ok(Array::of(expr.ty.element().unwrap_or(expr.ty), self.values(args)?.into_vec()).into()),
-            Op::Hold => Row { held: &self.value(&args[0])?, ..*self }.value(&args[1]),
-            Op::Held => Ok(self.held.clone()),
+            Op::Extreme(ordering) => self.extreme(*ordering, expr),
+            Op::Array => Ok(Array::new(expr.ty.element().unwrap_or(expr.ty), self.values(args)?.into_vec()).into()),
+            Op::Let => Row { let_value: &self.value(&args[0])?, ..*self }.value(&args[1]),
+            Op::LetValue => Ok(self.let_value.clone()),
             Op::Item => Ok(self.item.clone()),
             Op::Any { all } => match self.value(&args[1])? {
                 Value::Null => Ok(Value::Null),
                 array => self.any(*all, &args[0], &Array::read(args[1].ty, array.text())?.values),
             },
             Op::In(keys) => Ok(is_among(&self.value(&args[0])?, keys)),
-            Op::Subquery(purpose, subquery) => self.subquery(*purpose, subquery, args),
+            Op::Subquery(kind, subquery) => self.subquery(*kind, subquery, args),
         }
     }
 
     fn column(&self, id: u32) -> Result<Option<Value>> {
-        let among = |values: &[(u32, Value)]| values.iter().find(|(known, _)| *known == id).map(|(_, it)| it.clone());
-        match (among(self.replaced), self.chunk.find(id)) {
+        let find_in = |values: &[(u32, Value)]| values.iter().find(|(column_id, _)| *column_id == id).map(|(_, it)| it.clone());
+        match (find_in(self.overrides), self.chunk.find(id)) {
             (None, Some((column, array))) => value_at(column.ty, array.as_ref(), self.index).map(Some),
-            (replaced, _) => Ok(replaced.or_else(|| among(&self.env.outer))),
+            (overridden, _) => Ok(overridden.or_else(|| find_in(&self.env.outer))),
         }
     }
 
-    /// What a plan sees that runs for this row. Among `free` are also the rounds of recursive queries, which are no columns.
-    pub fn inner(&self, free: &Ids) -> Result<Env> {
-        let values = free.iter().filter_map(|id| self.column(*id).map(|value| Some((*id, value?))).transpose());
+    /// Returns the environment for a plan that runs for this row. `outer_refs` may also contain the IDs of work tables, which are not columns.
+    pub fn inner_env(&self, outer_refs: &ColumnIds) -> Result<Env> {
+        let values = outer_refs.iter().filter_map(|id| self.column(*id).map(|value| Some((*id, value?))).transpose());
         Ok(Env { outer: values.collect::<Result<_>>()?, ..self.env.clone() })
     }
 
@@ -145,7 +145,7 @@ impl<'a> Row<'a> {
         let values = self.values(args)?;
         match overload.body {
             Body::Strict(_) if values.iter().any(Value::is_null) => Ok(Value::Null),
-            Body::Strict(run) | Body::Lenient(run) | Body::Volatile(run) => {
+            Body::Strict(run) | Body::NonStrict(run) | Body::Volatile(run) => {
                 run(&Call { values: &values, args, ty, caller: &self.env.execution.caller })
             }
             _ => Err(internal(format_args!("{} is no plain function", overload.name))),
@@ -156,9 +156,9 @@ impl<'a> Row<'a> {
         let caller = &self.env.execution.caller;
         match self.value(expr)? {
             Value::Int(oid) if expr.ty.is_reference() && to.is_string() => {
-                Ok(caller.catalog().name(expr.ty, oid).into())
+                Ok(caller.catalog().format_reference(expr.ty, oid).into())
             }
-            Value::Text(name) if to.is_reference() => caller.catalog().number(to, &name).map(Value::Int),
+            Value::Text(name) if to.is_reference() => caller.catalog().parse_reference(to, &name).map(Value::Int),
             value => cast(&value, expr.ty, to, caller.zone),
         }
     }
@@ -168,7 +168,7 @@ impl<'a> Row<'a> {
             (Value::Null, other) | (other, Value::Null) => {
                 (comparison == Comparison::Distinct).then(|| !other.is_null()).into()
             }
-            (first, second) => comparison.holds(order::compare(left.ty, &first, &second)?).into(),
+            (first, second) => comparison.is_satisfied_by(order::compare(left.ty, &first, &second)?).into(),
         })
     }
 
@@ -181,30 +181,30 @@ impl<'a> Row<'a> {
         self.value(&args[args.len() - 1])
     }
 
-    fn extreme(&self, wanted: Ordering, expr: &Expr) -> Result<Value> {
+    fn extreme(&self, ordering: Ordering, expr: &Expr) -> Result<Value> {
         self.values(&expr.args)?.into_iter().filter(|value| !value.is_null()).try_fold(Value::Null, |best, value| {
-            Ok(if best.is_null() || order::compare(expr.ty, &value, &best)? == wanted { value } else { best })
+            Ok(if best.is_null() || order::compare(expr.ty, &value, &best)? == ordering { value } else { best })
         })
     }
 
     fn any(&self, all: bool, test: &Expr, items: &[Value]) -> Result<Value> {
-        connect(!all, &mut items.iter().map(|item| Row { item, ..*self }.value(test)))
+        and_or(!all, &mut items.iter().map(|item| Row { item, ..*self }.value(test)))
     }
 
-    fn subquery(&self, purpose: Use, subquery: &Arc<Subquery>, args: &[Expr]) -> Result<Value> {
-        let found = match subquery.free.is_empty() {
-            true => self.env.found_once(purpose, subquery)?,
-            false => Arc::new(self.inner(&subquery.free)?.find(purpose, subquery)?),
+    fn subquery(&self, kind: SubqueryKind, subquery: &Arc<Subquery>, args: &[Expr]) -> Result<Value> {
+        let result = match subquery.outer_refs.is_empty() {
+            true => self.env.run_subquery_cached(kind, subquery)?,
+            false => Arc::new(self.inner_env(&subquery.outer_refs)?.run_subquery(kind, subquery)?),
         };
-        match purpose {
-            Use::Scalar if found.values.len() > 1 => {
+        match kind {
+            SubqueryKind::Scalar if result.values.len() > 1 => {
                 fail("21000", "more than one row returned by a subquery used as an expression")
             }
-            Use::Scalar => Ok(found.values.first().cloned().unwrap_or_default()),
-            Use::Exists => Ok((!found.values.is_empty()).into()),
-            Use::Array => Ok(Array::of(subquery.output.ty, found.values.clone()).into()),
-            Use::Any { all } => self.env.tick().and_then(|()| self.any(all, &args[0], &found.values)),
-            Use::In => Ok(is_among(&self.value(&args[0])?, &found.keys)),
+            SubqueryKind::Scalar => Ok(result.values.first().cloned().unwrap_or_default()),
+            SubqueryKind::Exists => Ok((!result.values.is_empty()).into()),
+            SubqueryKind::Array => Ok(Array::new(subquery.output.ty, result.values.clone()).into()),
+            SubqueryKind::Any { all } => self.env.tick().and_then(|()| self.any(all, &args[0], &result.values)),
+            SubqueryKind::In => Ok(is_among(&self.value(&args[0])?, &result.keys)),
         }
     }
 }

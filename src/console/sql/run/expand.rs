@@ -1,4 +1,4 @@
-//! Functions that answer with rows.
+//! Set-returning functions.
 
 use super::evaluate::Row;
 use super::{Chunk, Chunks, Env};
@@ -12,27 +12,27 @@ struct Expansion {
     env: Env,
     input: Chunks,
     calls: Vec<SetCall>,
-    /// Those of the calls, then the rows' numbers if they are wanted.
+    /// The calls' columns, followed by the ordinality column if it was requested.
     columns: Vec<Column>,
     chunk: Chunk,
-    repeats: usize,
-    /// Of the chunk: the row behind the one that the calls run for.
+    max_repeats: usize,
+    /// The index in the chunk of the row after the one for which the calls are running.
     next_row: usize,
     running: Vec<Rows>,
-    number: i64,
+    ordinality: i64,
 }
 
-pub fn expand(env: &Env, input: Chunks, calls: &[SetCall], number: Option<Column>) -> Chunks {
+pub fn expand(env: &Env, input: Chunks, calls: &[SetCall], ordinality: Option<Column>) -> Chunks {
     let mut expansion = Expansion {
         env: env.clone(),
         input,
         calls: calls.to_vec(),
-        columns: calls.iter().flat_map(|call| call.columns.iter().copied()).chain(number).collect(),
+        columns: calls.iter().flat_map(|call| call.columns.iter().copied()).chain(ordinality).collect(),
         chunk: Chunk::default(),
-        repeats: 1,
+        max_repeats: 1,
         next_row: 0,
         running: Vec::new(),
-        number: 0,
+        ordinality: 0,
     };
     Box::new(std::iter::from_fn(move || expansion.next().transpose()))
 }
@@ -52,10 +52,10 @@ impl Expansion {
     fn next(&mut self) -> Result<Option<Chunk>> {
         if self.running.is_empty() && self.next_row == self.chunk.rows {
             let Some(chunk) = self.input.next().transpose()? else { return Ok(None) };
-            (self.repeats, self.next_row, self.chunk) = (chunk.repeats(), 0, chunk);
+            (self.max_repeats, self.next_row, self.chunk) = (chunk.max_repeats(), 0, chunk);
         }
         let (mut sources, mut values, mut budget) = (Vec::new(), Vec::new(), self.env.budget());
-        while sources.len() < self.repeats {
+        while sources.len() < self.max_repeats {
             let before = values.len();
             if self.advance(&mut values)? {
                 budget.add(values[before..].iter().map(Value::bytes).sum())?;
@@ -63,17 +63,17 @@ impl Expansion {
             } else if self.next_row < self.chunk.rows {
                 let row = Row::new(&self.env, &self.chunk, self.next_row);
                 self.running = self.calls.iter().map(|call| start(&self.env, row, call)).collect::<Result<_>>()?;
-                (self.next_row, self.number) = (self.next_row + 1, 0);
+                (self.next_row, self.ordinality) = (self.next_row + 1, 0);
             } else {
                 break;
             }
         }
         let width = values.len() / sources.len().max(1);
         let mut value = |_: &Chunk, column: usize, row: usize| Ok(std::mem::take(&mut values[row * width + column]));
-        self.chunk.take(sources)?.with(&self.columns, &mut budget, &mut value).map(Some)
+        self.chunk.take(sources)?.with_columns(&self.columns, &mut budget, &mut value).map(Some)
     }
 
-    /// Adds the next row of each call, NULL for those that have ended, and its number; unless all have ended.
+    /// Appends the next row of each call (NULL for exhausted calls) and the ordinality. Returns false, and appends nothing, if all calls are exhausted.
     fn advance(&mut self, values: &mut Vec<Value>) -> Result<bool> {
         let (before, mut has_row) = (values.len(), false);
         for (rows, call) in self.running.iter_mut().zip(&self.calls) {
@@ -81,8 +81,8 @@ impl Expansion {
             has_row |= row.is_some();
             values.extend(row.unwrap_or_else(|| vec![Value::Null; call.columns.len()]));
         }
-        self.number += 1;
-        values.push(self.number.into());
+        self.ordinality += 1;
+        values.push(self.ordinality.into());
         if !has_row {
             values.truncate(before);
             self.running.clear();

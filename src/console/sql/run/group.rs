@@ -1,8 +1,8 @@
-//! `GROUP BY` and `DISTINCT`. DataFusion tells which group a row belongs to.
+//! `TRANSACTIONS_PER_SYNC BY` and `DISTINCT`. DataFusion determines which group a row belongs to.
 
 use super::evaluate::Row;
-use super::fold::State;
-use super::memory::{Budget, Held};
+use super::aggregate::State;
+use super::memory::{Budget, ChunkBuffer};
 use super::operators::schema;
 use super::{Chunk, Chunks, Env, columnwise};
 use crate::console::error::Result;
@@ -15,17 +15,17 @@ use datafusion_physical_plan::aggregates::order::GroupOrdering;
 struct Groups {
     env: Env,
     aggregates: Vec<(Column, Aggregate)>,
-    /// For each group in the order of their first rows, one for each aggregate.
+    /// One state per aggregate for each group. Groups are in the order of their first rows.
     states: Vec<State>,
     budget: Budget,
 }
 
-/// Gives each key its place in the order in which they come.
-struct Places {
-    known: Box<dyn GroupValues>,
+/// Assigns each distinct key an index, in order of first appearance.
+struct GroupIndexes {
+    values: Box<dyn GroupValues>,
     bytes: usize,
-    /// By DataFusion's numbers, which need not rise within a chunk.
-    by_number: Vec<Option<u32>>,
+    /// The index for each of DataFusion's group IDs, which need not be assigned in row order within a chunk.
+    by_id: Vec<Option<u32>>,
     count: u32,
 }
 
@@ -38,13 +38,13 @@ pub fn group(
 ) -> Result<Chunks> {
     let mut groups =
         Groups { env: env.clone(), aggregates: aggregates.to_vec(), states: Vec::new(), budget: env.budget() };
-    let firsts = if keys.is_empty() { groups.read_as_one(input)? } else { groups.read(input, keys, needed)? };
+    let first_rows = if keys.is_empty() { groups.read_as_one(input)? } else { groups.read(input, keys, needed)? };
     let columns: Vec<_> = aggregates.iter().map(|(column, _)| *column).collect();
     let (mut done, zone) = (0, env.execution.caller.zone);
-    Ok(Box::new(firsts.map(move |chunk| {
+    Ok(Box::new(first_rows.map(move |chunk| {
         let (chunk, start) = (chunk?, done);
         done += chunk.rows;
-        chunk.with(&columns, &mut groups.env.budget(), &mut |_, index, row| {
+        chunk.with_columns(&columns, &mut groups.env.budget(), &mut |_, index, row| {
             let (column, aggregate) = &groups.aggregates[index];
             std::mem::take(&mut groups.states[(start + row) * columns.len() + index]).finish(aggregate, column.ty, zone)
         })
@@ -60,48 +60,48 @@ impl Groups {
         Ok(Box::new(std::iter::once(Ok(Chunk { rows: 1, columns: Vec::new() }))))
     }
 
-    /// Answers the first row of each group.
+    /// Consumes the input, and returns the first row of each group.
     fn read(&mut self, input: Chunks, keys: &[Expr], needed: &[Column]) -> Result<Chunks> {
-        let known = new_group_values(schema(keys.iter().map(|key| key.ty)), &GroupOrdering::None).map_err(internal)?;
-        let mut places = Places { known, bytes: 0, by_number: Vec::new(), count: 0 };
+        let values = new_group_values(schema(keys.iter().map(|key| key.ty)), &GroupOrdering::None).map_err(internal)?;
+        let mut indexes = GroupIndexes { values, bytes: 0, by_id: Vec::new(), count: 0 };
         let carried: Vec<_> =
-            needed.iter().filter(|it| self.aggregates.iter().all(|(own, _)| own != *it)).copied().collect();
-        let (mut firsts, mut numbers) = (Held::new(self.env.budget()), Vec::new());
+            needed.iter().filter(|it| self.aggregates.iter().all(|(column, _)| column != *it)).copied().collect();
+        let (mut first_rows, mut ids) = (ChunkBuffer::new(self.env.budget()), Vec::new());
         for chunk in input {
             let chunk = chunk?;
-            places.known.intern(&self.env.arrays(&chunk, keys)?, &mut numbers).map_err(internal)?;
-            let new = places.assign(&mut numbers, &mut self.budget)?;
+            indexes.values.intern(&self.env.arrays(&chunk, keys)?, &mut ids).map_err(internal)?;
+            let new = indexes.assign(&mut ids, &mut self.budget)?;
             if !new.is_empty() {
                 self.budget.add(new.len() * self.aggregates.len() * size_of::<State>())?;
-                self.states.resize_with(places.count as usize * self.aggregates.len(), State::default);
-                firsts.push(chunk.keep(&carried)?.take(new)?)?;
+                self.states.resize_with(indexes.count as usize * self.aggregates.len(), State::default);
+                first_rows.push(chunk.project(&carried)?.take(new)?)?;
             }
-            self.add(&chunk, |row| numbers[row])?;
+            self.add(&chunk, |row| ids[row])?;
         }
-        Ok(firsts.drain())
+        Ok(first_rows.drain())
     }
 
     fn add(&mut self, chunk: &Chunk, group_of: impl Fn(usize) -> usize) -> Result {
         for (index, (column, aggregate)) in self.aggregates.iter().enumerate() {
-            let place = |row| group_of(row) * self.aggregates.len() + index;
-            for row in columnwise::fold(chunk, aggregate, &mut self.states, place) {
-                self.states[place(row)].add(aggregate, column.ty, Row::new(&self.env, chunk, row), &mut self.budget)?;
+            let state_of = |row| group_of(row) * self.aggregates.len() + index;
+            for row in columnwise::accumulate(chunk, aggregate, &mut self.states, state_of) {
+                self.states[state_of(row)].add(aggregate, column.ty, Row::new(&self.env, chunk, row), &mut self.budget)?;
             }
         }
         Ok(())
     }
 }
 
-impl Places {
-    /// Turns DataFusion's numbers into places, and answers the rows that begin a group.
-    fn assign(&mut self, numbers: &mut [usize], budget: &mut Budget) -> Result<Vec<u32>> {
-        self.by_number.resize(self.known.len(), None);
-        let bytes = self.known.size() + self.by_number.capacity() * size_of::<Option<u32>>();
+impl GroupIndexes {
+    /// Replaces DataFusion's group IDs with indexes, and returns the rows that start a new group.
+    fn assign(&mut self, ids: &mut [usize], budget: &mut Budget) -> Result<Vec<u32>> {
+        self.by_id.resize(self.values.len(), None);
+        let bytes = self.values.size() + self.by_id.capacity() * size_of::<Option<u32>>();
         budget.add(bytes.saturating_sub(self.bytes))?;
         self.bytes = self.bytes.max(bytes);
         let mut new = Vec::new();
-        for (row, number) in numbers.iter_mut().enumerate() {
-            *number = *self.by_number[*number].get_or_insert_with(|| {
+        for (row, id) in ids.iter_mut().enumerate() {
+            *id = *self.by_id[*id].get_or_insert_with(|| {
                 new.push(row as u32);
                 self.count += 1;
                 self.count - 1

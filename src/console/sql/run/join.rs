@@ -1,13 +1,13 @@
-//! Joins: by DataFusion's hash join, or row by row where the right side reads the left one.
+//! Joins: DataFusion's hash join, or a row-by-row join if the right side reads the left one.
 
 use super::chunk::build;
 use super::evaluate::Row;
-use super::memory::Held;
-use super::operators::{chunk_of, field, schema, wrapped};
+use super::memory::ChunkBuffer;
+use super::operators::{chunk_of, field, schema, wrap_error};
 use super::{Chunk, Chunks, Env, or_error};
 use crate::console::error::Result;
 use crate::console::sql::errors::internal;
-use crate::console::sql::expr::{Column, Expr, Ids};
+use crate::console::sql::expr::{Column, Expr, ColumnIds};
 use crate::console::sql::plan::{Join, Plan};
 use crate::console::sql::syntax::JoinKind;
 use crate::console::sql::types::{BOOL, INT8, Value};
@@ -22,9 +22,9 @@ use datafusion_physical_plan::joins::{HashJoinExec, PartitionMode};
 use std::fmt;
 use std::sync::Arc;
 
-/// Reads both sides in step until one ends: that is the smaller, and goes into the hash table. Tables have no statistics.
-fn race(env: &Env, sides: &mut [Chunks; 2]) -> Result<(usize, [Held; 2])> {
-    let (mut read, mut bytes) = ([Held::new(env.budget()), Held::new(env.budget())], [0, 0]);
+/// Reads both sides in step until one ends, because tables have no statistics. That side is the smaller one, and goes into the hash table.
+fn find_smaller_side(env: &Env, sides: &mut [Chunks; 2]) -> Result<(usize, [ChunkBuffer; 2])> {
+    let (mut read, mut bytes) = ([ChunkBuffer::new(env.budget()), ChunkBuffer::new(env.budget())], [0, 0]);
     loop {
         let side = usize::from(bytes[1] <= bytes[0]);
         let Some(chunk) = sides[side].next().transpose()? else { return Ok((side, read)) };
@@ -35,16 +35,16 @@ fn race(env: &Env, sides: &mut [Chunks; 2]) -> Result<(usize, [Held; 2])> {
 
 pub fn hash_join(env: &Env, plan: &Plan, join: &Join) -> Result<Chunks> {
     let mut sides = [env.run(&plan.inputs[0])?, env.run(&plan.inputs[1])?];
-    let (small, mut read) = race(env, &mut sides)?;
-    let is_wide = read.iter().flat_map(|held| &held.chunks).any(|chunk| chunk.repeats() < SQL_CHUNK_ROWS);
+    let (small, mut read) = find_smaller_side(env, &mut sides)?;
+    let is_wide = read.iter().flat_map(|buffer| &buffer.chunks).any(|chunk| chunk.max_repeats() < SQL_CHUNK_ROWS);
     read.rotate_left(small);
     sides.rotate_left(small);
     let ([built, probed], [_, rest]) = (read, sides);
-    // Rows that turn out wide only now will be repeated up to a chunk's number of times.
-    let rest = env.each(rest, move |env, it| {
+    // Rows that only now turn out to be wide may be repeated as often as a chunk has rows, so check that this fits in memory.
+    let rest = env.map_chunks(rest, move |env, it| {
         env.budget().add(if is_wide { 0 } else { it.width() * SQL_CHUNK_ROWS }).map(|()| it)
     });
-    // Without keys, all rows have the same.
+    // Without join keys, all rows get the same constant key.
     let constant = [[Expr::constant(INT8, 0), Expr::constant(INT8, 0)]];
     let keys = if join.keys.is_empty() { &constant[..] } else { &join.keys };
     let columns = [small, 1 - small].map(|side| &plan.inputs[side].columns[..]);
@@ -72,10 +72,10 @@ pub fn hash_join(env: &Env, plan: &Plan, join: &Join) -> Result<Chunks> {
 }
 
 fn filter(env: &Env, conditions: &[Expr], keys: &[[Expr; 2]], sides: [&[Column]; 2]) -> Option<JoinFilter> {
-    let mut reads = Ids::new();
+    let mut reads = ColumnIds::new();
     conditions.first()?;
     conditions.iter().for_each(|condition| condition.add_reads(&mut reads));
-    // A batch needs a column, also where the conditions read none.
+    // A record batch needs at least one column, even if the conditions read none.
     let (mut indexes, mut columns) = (vec![ColumnIndex { index: 0, side: JoinSide::Left }], Vec::new());
     for (side, all) in [JoinSide::Left, JoinSide::Right].into_iter().zip(sides) {
         for (index, column) in (keys.len()..).zip(all).filter(|(_, column)| reads.contains(&column.id)) {
@@ -91,7 +91,7 @@ fn filter(env: &Env, conditions: &[Expr], keys: &[[Expr; 2]], sides: [&[Column];
     ))
 }
 
-/// What a pair of rows with equal keys must also meet.
+/// The additional conditions that a pair of rows with equal keys must satisfy.
 struct Conditions {
     env: Env,
     conditions: Vec<Expr>,
@@ -109,9 +109,9 @@ impl PhysicalExpr for Conditions {
 
     fn evaluate(&self, batch: &RecordBatch) -> datafusion_common::Result<ColumnarValue> {
         let chunk = chunk_of(batch, &self.columns);
-        let mut test = |row| Row::new(&self.env, &chunk, row).meets(&self.conditions).map(Value::Bool);
+        let mut test = |row| Row::new(&self.env, &chunk, row).satisfies(&self.conditions).map(Value::Bool);
         let passed = self.env.tick().and_then(|()| build(BOOL, chunk.rows, &mut self.env.budget(), &mut test));
-        passed.map(ColumnarValue::Array).map_err(wrapped)
+        passed.map(ColumnarValue::Array).map_err(wrap_error)
     }
 
     fn children(&self) -> Vec<&Arc<dyn PhysicalExpr>> {
@@ -156,24 +156,24 @@ impl std::hash::Hash for Conditions {
     }
 }
 
-/// The conditions are part of the right side by now.
+/// Runs a lateral join. The optimizer has already pushed its conditions into the right side.
 pub fn lateral(env: &Env, plan: &Plan, kind: JoinKind) -> Result<Chunks> {
     let (lefts, env, right) = (env.run(&plan.inputs[0])?, env.clone(), plan.inputs[1].clone());
-    let free = right.free();
-    let rows = lefts.flat_map(|chunk| or_error(chunk.map(|chunk| Box::new(chunk.pieces(1).map(Ok)) as Chunks)));
-    Ok(Box::new(rows.flat_map(move |left| or_error(left.and_then(|left| partners(&env, left, &right, &free, kind))))))
+    let outer_refs = right.outer_refs();
+    let rows = lefts.flat_map(|chunk| or_error(chunk.map(|chunk| Box::new(chunk.slices(1).map(Ok)) as Chunks)));
+    Ok(Box::new(rows.flat_map(move |left| or_error(left.and_then(|left| join_row(&env, left, &right, &outer_refs, kind))))))
 }
 
-fn partners(env: &Env, left: Chunk, right: &Arc<Plan>, free: &Ids, kind: JoinKind) -> Result<Chunks> {
-    let mut found = Row::new(env, &left, 0).inner(free)?.run(right)?.peekable();
+fn join_row(env: &Env, left: Chunk, right: &Arc<Plan>, outer_refs: &ColumnIds, kind: JoinKind) -> Result<Chunks> {
+    let mut found = Row::new(env, &left, 0).inner_env(outer_refs)?.run(right)?.peekable();
     if kind == JoinKind::Left && found.peek().is_none() {
         return Ok(Box::new(std::iter::once(
-            left.with(&right.columns, &mut env.budget(), &mut |_, _, _| Ok(Value::Null)),
+            left.with_columns(&right.columns, &mut env.budget(), &mut |_, _, _| Ok(Value::Null)),
         )));
     }
-    let repeats = left.repeats();
-    let pieces = found.flat_map(move |chunk| or_error(chunk.map(|it| Box::new(it.pieces(repeats).map(Ok)) as Chunks)));
-    Ok(env.each(Box::new(pieces), move |_, mut chunk| {
+    let max_repeats = left.max_repeats();
+    let slices = found.flat_map(move |chunk| or_error(chunk.map(|it| Box::new(it.slices(max_repeats).map(Ok)) as Chunks)));
+    Ok(env.map_chunks(Box::new(slices), move |_, mut chunk| {
         chunk.columns.extend(left.take(vec![0; chunk.rows])?.columns);
         Ok(chunk)
     }))

@@ -1,4 +1,4 @@
-//! The memory that all statements share. Nothing is spilled to disk.
+//! The memory pool that all statements share. Nothing spills to disk.
 
 use super::{Chunk, Chunks};
 use crate::console::error::{Result, SqlError};
@@ -13,9 +13,9 @@ use std::sync::Arc;
 
 pub struct Memory {
     bytes: usize,
-    /// For DataFusion's operators.
+    /// The task context for DataFusion's operators.
     pub(super) task: Arc<TaskContext>,
-    /// For those whose rows are so wide that they must come one by one.
+    /// The task context for operators whose rows are so wide that they must be produced one at a time.
     pub(super) task_by_row: Arc<TaskContext>,
 }
 
@@ -41,7 +41,7 @@ impl Memory {
     }
 }
 
-/// What one operator holds. It is given back when this is dropped.
+/// The memory that one operator has reserved. It is released on drop.
 pub struct Budget {
     memory: Arc<Memory>,
     reservation: Option<MemoryReservation>,
@@ -63,18 +63,18 @@ impl Budget {
         reservation.try_grow(std::mem::take(&mut self.uncounted)).map_err(|_| self.memory.exhausted())
     }
 
-    fn give_back(&mut self, bytes: usize) {
+    fn release(&mut self, bytes: usize) {
         self.reservation.iter().for_each(|reservation| reservation.shrink(bytes.min(reservation.size())));
     }
 }
 
-/// Chunks that wait in memory.
-pub struct Held {
+/// Chunks that are buffered in memory.
+pub struct ChunkBuffer {
     pub chunks: Vec<Chunk>,
     pub budget: Budget,
 }
 
-impl Held {
+impl ChunkBuffer {
     pub fn new(budget: Budget) -> Self {
         Self { chunks: Vec::new(), budget }
     }
@@ -83,19 +83,19 @@ impl Held {
         self.budget.add(chunk.bytes()).map(|()| self.chunks.push(chunk))
     }
 
-    /// All of an input as one chunk, and what accounts for it.
-    pub fn whole(mut input: Chunks, budget: Budget) -> Result<(Chunk, Budget)> {
-        let mut held = Self::new(budget);
-        input.try_for_each(|chunk| held.push(chunk?))?;
-        let bytes = held.chunks.iter().map(Chunk::bytes).sum();
-        held.budget.add(bytes)?;
-        let whole = Chunk::concat(&held.chunks)?;
-        held.budget.give_back(bytes);
-        Ok((whole, held.budget))
+    /// Collects an entire input into one chunk, and returns it with the budget that accounts for it.
+    pub fn collect(mut input: Chunks, budget: Budget) -> Result<(Chunk, Budget)> {
+        let mut buffer = Self::new(budget);
+        input.try_for_each(|chunk| buffer.push(chunk?))?;
+        let bytes = buffer.chunks.iter().map(Chunk::bytes).sum();
+        buffer.budget.add(bytes)?;
+        let combined = Chunk::concat(&buffer.chunks)?;
+        buffer.budget.release(bytes);
+        Ok((combined, buffer.budget))
     }
 
     pub fn drain(self) -> Chunks {
         let Self { chunks, mut budget } = self;
-        Box::new(chunks.into_iter().inspect(move |chunk| budget.give_back(chunk.bytes())).map(Ok))
+        Box::new(chunks.into_iter().inspect(move |chunk| budget.release(chunk.bytes())).map(Ok))
     }
 }

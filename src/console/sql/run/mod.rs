@@ -1,11 +1,10 @@
-//! Runs a plan on its statement's thread. Operators pull chunks of rows from each other; sorts, joins and the finding of groups are
-//! DataFusion's, and so is the account of memory.
+//! The executor, which runs a plan on its statement's thread. Operators pull chunks of rows from each other. DataFusion provides sorting, joins, group lookup and memory accounting.
 
 mod chunk;
 mod columnwise;
 mod evaluate;
 mod expand;
-mod fold;
+mod aggregate;
 mod group;
 mod join;
 mod memory;
@@ -26,38 +25,38 @@ use crate::limits::SQL_CHUNK_ROWS;
 pub use chunk::Chunk;
 use evaluate::Row;
 pub use memory::Memory;
-use memory::{Budget, Held};
+use memory::{Budget, ChunkBuffer};
 pub use scan::key_of;
 use std::sync::{Arc, OnceLock};
 pub use write::write;
 
 pub type Chunks = Box<dyn Iterator<Item = Result<Chunk>> + Send>;
 
-/// One run of a statement.
+/// The state of one execution of a statement.
 pub struct Execution {
     pub caller: Caller,
     pub parameters: Vec<Value>,
     /// Set before the first table is read.
     pub transaction: OnceLock<Arc<dyn Transaction>>,
     memory: Arc<Memory>,
-    kept: repeated::Kept,
+    cache: repeated::SubqueryCache,
 }
 
-/// What an operator sees from outside.
+/// The environment in which an operator runs.
 #[derive(Clone)]
 pub struct Env {
     pub execution: Arc<Execution>,
-    /// Columns of the rows of outer queries.
+    /// The column values of the outer queries' current rows.
     outer: Arc<[(u32, Value)]>,
-    /// The last rounds of recursive queries.
-    work: Arc<[(u32, Arc<Held>)]>,
+    /// The work tables of the enclosing recursive queries.
+    work_tables: Arc<[(u32, Arc<ChunkBuffer>)]>,
 }
 
 impl Env {
     pub fn new(caller: Caller, parameters: Vec<Value>, memory: Arc<Memory>) -> Self {
         let execution =
-            Execution { caller, parameters, transaction: OnceLock::new(), memory, kept: Default::default() };
-        Self { execution: Arc::new(execution), outer: Arc::new([]), work: Arc::new([]) }
+            Execution { caller, parameters, transaction: OnceLock::new(), memory, cache: Default::default() };
+        Self { execution: Arc::new(execution), outer: Arc::new([]), work_tables: Arc::new([]) }
     }
 
     fn tick(&self) -> Result {
@@ -68,17 +67,17 @@ impl Env {
         Budget::new(self.execution.memory.clone())
     }
 
-    /// Of an expression that reads no row.
+    /// Evaluates an expression that reads no row.
     pub fn value(&self, expr: &Expr) -> Result<Value> {
         Row::new(self, &Chunk::default(), 0).value(expr)
     }
 
     pub fn run(&self, plan: &Arc<Plan>) -> Result<Chunks> {
-        self.run_for(plan, None)
+        self.run_limited(plan, None)
     }
 
-    /// `wanted` is how many rows will be taken at most.
-    fn run_for(&self, plan: &Arc<Plan>, wanted: Option<usize>) -> Result<Chunks> {
+    /// Runs a plan. `max_rows` is the most rows that the caller will consume.
+    fn run_limited(&self, plan: &Arc<Plan>, max_rows: Option<usize>) -> Result<Chunks> {
         self.tick()?;
         let input = || self.run(&plan.inputs[0]);
         let chunks = match &plan.node {
@@ -86,27 +85,27 @@ impl Env {
             Node::Scan(scan) => scan::scan(self, scan, &plan.columns)?,
             Node::Filter(conditions) => self.filter(input()?, conditions.clone(), plan.clone()),
             Node::Map(columns) => self.map(input()?, columns.clone()),
-            Node::Expand(calls, number) => expand::expand(self, input()?, calls, *number),
+            Node::Expand(calls, ordinality) => expand::expand(self, input()?, calls, *ordinality),
             Node::Join(join) if join.is_lateral => join::lateral(self, plan, join.kind)?,
             Node::Join(join) => join::hash_join(self, plan, join)?,
             Node::Group(keys, aggregates) => group::group(self, input()?, keys, aggregates, &plan.columns)?,
             Node::Window(window) => window::window(self, input()?, window)?,
-            Node::Sort(keys) => operators::sort(self, &plan.inputs[0], keys, wanted)?,
+            Node::Sort(keys) => operators::sort(self, &plan.inputs[0], keys, max_rows)?,
             Node::Limit(bounds) => self.limit(&plan.inputs[0], bounds)?,
             Node::Union => {
                 let env = self.clone();
                 Box::new(plan.inputs.clone().into_iter().flat_map(move |input| or_error(env.run(&input))))
             }
             Node::Recursive { work, columns, keys } => repeated::recursive(self, plan, *work, columns, keys.clone())?,
-            Node::Work(work, columns) => repeated::last_round(self, *work, columns),
+            Node::WorkTable(work, columns) => repeated::scan_work_table(self, *work, columns),
             Node::Index(keys) => repeated::look_up(self, plan, keys)?,
         };
         let plan = plan.clone();
-        let kept = self.each(chunks, move |_, chunk| chunk.keep(&plan.columns));
-        Ok(Box::new(kept.filter(|chunk| !chunk.as_ref().is_ok_and(|chunk| chunk.rows == 0))))
+        let projected = self.map_chunks(chunks, move |_, chunk| chunk.project(&plan.columns));
+        Ok(Box::new(projected.filter(|chunk| !chunk.as_ref().is_ok_and(|chunk| chunk.rows == 0))))
     }
 
-    fn each(&self, input: Chunks, step: impl Fn(&Self, Chunk) -> Result<Chunk> + Send + 'static) -> Chunks {
+    fn map_chunks(&self, input: Chunks, step: impl Fn(&Self, Chunk) -> Result<Chunk> + Send + 'static) -> Chunks {
         let env = self.clone();
         Box::new(input.map(move |chunk| env.tick().and_then(|()| step(&env, chunk?))))
     }
@@ -116,24 +115,24 @@ impl Env {
         Box::new((0..rows.len()).step_by(SQL_CHUNK_ROWS).map(move |start| {
             let rows = &rows[start..rows.len().min(start + SQL_CHUNK_ROWS)];
             let empty = Chunk { rows: rows.len(), columns: Vec::new() };
-            empty.with(&columns, &mut env.budget(), &mut |_, column, row| env.value(&rows[row][column]))
+            empty.with_columns(&columns, &mut env.budget(), &mut |_, column, row| env.value(&rows[row][column]))
         }))
     }
 
     fn filter(&self, input: Chunks, conditions: Vec<Expr>, plan: Arc<Plan>) -> Chunks {
-        self.each(input, move |env, chunk| {
+        self.map_chunks(input, move |env, chunk| {
             let mut passed: Vec<_> = (0..chunk.rows as u32).collect();
             for condition in &conditions {
-                passed = columnwise::passing(env, &chunk, condition, passed)?;
+                passed = columnwise::filter_rows(env, &chunk, condition, passed)?;
             }
-            chunk.keep(&plan.columns)?.take(passed)
+            chunk.project(&plan.columns)?.take(passed)
         })
     }
 
     fn map(&self, input: Chunks, computed: Vec<(Column, Expr)>) -> Chunks {
         let (columns, exprs): (Vec<_>, Vec<_>) = computed.into_iter().unzip();
-        self.each(input, move |env, chunk| {
-            chunk.with(&columns, &mut env.budget(), &mut |chunk, column, row| {
+        self.map_chunks(input, move |env, chunk| {
+            chunk.with_columns(&columns, &mut env.budget(), &mut |chunk, column, row| {
                 Row::new(env, chunk, row).value(&exprs[column])
             })
         })
@@ -144,18 +143,18 @@ impl Env {
             Value::Int(..0) => fail(code, format!("{clause} must not be negative")),
             value => Ok((!value.is_null()).then(|| value.int() as usize)),
         };
-        let mut left = count(limit, "2201W", "LIMIT")?.unwrap_or(usize::MAX);
-        let mut skipped = count(offset, "2201X", "OFFSET")?.unwrap_or(0);
-        if left == 0 {
+        let mut remaining = count(limit, "2201W", "LIMIT")?.unwrap_or(usize::MAX);
+        let mut to_skip = count(offset, "2201X", "OFFSET")?.unwrap_or(0);
+        if remaining == 0 {
             return Ok(Box::new(std::iter::empty()));
         }
-        let mut input = self.run_for(input, left.checked_add(skipped))?;
+        let mut input = self.run_limited(input, remaining.checked_add(to_skip))?;
         Ok(Box::new(std::iter::from_fn(move || {
-            let chunk = if left == 0 { None } else { input.next() }?;
+            let chunk = if remaining == 0 { None } else { input.next() }?;
             Some(chunk.map(|chunk| {
-                let start = skipped.min(chunk.rows);
-                let rows = left.min(chunk.rows - start);
-                (skipped, left) = (skipped - start, left - rows);
+                let start = to_skip.min(chunk.rows);
+                let rows = remaining.min(chunk.rows - start);
+                (to_skip, remaining) = (to_skip - start, remaining - rows);
                 chunk.slice(start, rows)
             }))
         })))

@@ -1,4 +1,4 @@
-//! The way into DataFusion's operators and out again, and its sort. They see values only as cargo, beside keys that compare bytewise.
+//! Adapters to and from DataFusion's operators, and sorting with DataFusion. The operators treat values as opaque payload, next to keys that compare bytewise.
 
 use super::chunk::{build, data_type};
 use super::evaluate::Row;
@@ -32,11 +32,11 @@ pub fn field(index: usize) -> Arc<dyn PhysicalExpr> {
     Arc::new(expressions::Column::new(&index.to_string(), index))
 }
 
-pub fn wrapped(error: SqlError) -> DataFusionError {
+pub fn wrap_error(error: SqlError) -> DataFusionError {
     DataFusionError::External(Box::new(error))
 }
 
-/// An input of an operator: keys, then the columns of a chunk.
+/// An operator's input: the keys, followed by the columns of a chunk.
 struct Feed {
     env: Env,
     schema: SchemaRef,
@@ -63,7 +63,7 @@ impl PartitionStream for Feed {
             RecordBatch::try_new(schema.clone(), arrays).map_err(internal)
         };
         let batches =
-            self.chunks.lock().take().into_iter().flatten().map(move |it| it.and_then(&batch).map_err(wrapped));
+            self.chunks.lock().take().into_iter().flatten().map(move |it| it.and_then(&batch).map_err(wrap_error));
         Box::pin(RecordBatchStreamAdapter::new(self.schema.clone(), futures::stream::iter(batches)))
     }
 }
@@ -78,7 +78,7 @@ impl Env {
         exprs.iter().map(array).collect()
     }
 
-    pub(super) fn unwrapped(&self, error: DataFusionError) -> SqlError {
+    pub(super) fn unwrap_error(&self, error: DataFusionError) -> SqlError {
         match error.find_root() {
             DataFusionError::External(inner) => inner.downcast_ref().cloned().unwrap_or_else(|| internal(inner)),
             DataFusionError::ResourcesExhausted(_) => self.execution.memory.exhausted(),
@@ -94,7 +94,7 @@ impl Env {
         ))
     }
 
-    /// `columns` says which of the operator's are wanted, and what they are.
+    /// Runs an operator. `columns` has the index and description of each of its output columns to return.
     pub(super) fn drive(
         &self,
         operator: &dyn ExecutionPlan,
@@ -102,12 +102,12 @@ impl Env {
         columns: Vec<(usize, Column)>,
     ) -> Result<Chunks> {
         let (env, mut batches) =
-            (self.clone(), operator.execute(0, task.clone()).map_err(|error| self.unwrapped(error))?);
+            (self.clone(), operator.execute(0, task.clone()).map_err(|error| self.unwrap_error(error))?);
         Ok(Box::new(std::iter::from_fn(move || {
-            let batch = env.execution.caller.worker.wait(batches.next()).transpose()?;
+            let batch = env.execution.caller.worker.block_on(batches.next()).transpose()?;
             Some(
                 batch
-                    .and_then(|batch| batch.map_err(|error| env.unwrapped(error)))
+                    .and_then(|batch| batch.map_err(|error| env.unwrap_error(error)))
                     .map(|batch| chunk_of(&batch, &columns)),
             )
         })))
@@ -117,16 +117,16 @@ impl Env {
 pub fn chunk_of(batch: &RecordBatch, columns: &[(usize, Column)]) -> Chunk {
     Chunk {
         rows: batch.num_rows(),
-        columns: columns.iter().map(|(at, column)| (*column, batch.column(*at).clone())).collect(),
+        columns: columns.iter().map(|(index, column)| (*column, batch.column(*index).clone())).collect(),
     }
 }
 
-pub fn sort(env: &Env, input: &Arc<Plan>, keys: &[SortKey], wanted: Option<usize>) -> Result<Chunks> {
+pub fn sort(env: &Env, input: &Arc<Plan>, keys: &[SortKey], max_rows: Option<usize>) -> Result<Chunks> {
     let order = keys.iter().enumerate().map(|(index, key)| {
         PhysicalSortExpr::new(field(index), SortOptions { descending: key.descending, nulls_first: key.nulls_first })
     });
     let Some(order) = LexOrdering::new(order) else { return env.run(input) };
     let feed = env.feed(env.run(input)?, keys.iter().map(|key| key.key.clone()).collect(), &input.columns)?;
-    let sort = SortExec::new(order, feed).with_fetch(wanted.filter(|rows| *rows <= SQL_TOP_ROWS_MAX));
+    let sort = SortExec::new(order, feed).with_fetch(max_rows.filter(|rows| *rows <= SQL_TOP_ROWS_MAX));
     env.drive(&sort, &env.execution.memory.task, (keys.len()..).zip(input.columns.iter().copied()).collect())
 }

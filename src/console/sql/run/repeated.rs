@@ -1,10 +1,10 @@
-//! What is asked again and again in one statement: subqueries, indexes for them, and the rounds of recursive queries.
+//! Work that recurs within one statement: subqueries, their indexes, and the iterations of recursive queries.
 
 use super::evaluate::{Arguments, Row};
-use super::memory::{Budget, Held};
+use super::memory::{Budget, ChunkBuffer};
 use super::{Chunk, Chunks, Env};
 use crate::console::error::Result;
-use crate::console::sql::expr::{Column, Expr, Subquery, Use};
+use crate::console::sql::expr::{Column, Expr, Subquery, SubqueryKind};
 use crate::console::sql::plan::Plan;
 use crate::console::sql::types::Value;
 use crate::limits::SQL_CHUNK_ROWS;
@@ -13,17 +13,17 @@ use rustc_hash::FxHashMap;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-/// By the addresses of their plans, which outlive a run.
+/// Cached subquery results and indexes, keyed by the addresses of their plans, which outlive an execution.
 #[derive(Default)]
-pub struct Kept {
-    found: Mutex<FxHashMap<usize, Arc<Found>>>,
+pub struct SubqueryCache {
+    results: Mutex<FxHashMap<usize, Arc<SubqueryResult>>>,
     indexes: Mutex<FxHashMap<usize, Arc<Index>>>,
 }
 
-/// The rows of a subquery, as many as its use needs.
-pub struct Found {
+/// The rows of a subquery, only as many as its kind requires.
+pub struct SubqueryResult {
     pub values: Vec<Value>,
-    /// Instead, for `IN`.
+    /// Used instead of `values` for `IN`.
     pub keys: HashSet<Value>,
     budget: Budget,
 }
@@ -34,48 +34,48 @@ struct Index {
     budget: Budget,
 }
 
-/// What a key takes in a hash table, which is half empty after it has grown.
+/// Returns the memory that a key uses in a hash table, which is half empty after it has grown.
 pub fn key_bytes(key: &Arguments) -> usize {
     2 * size_of::<Arguments>() + key.iter().map(Value::bytes).sum::<usize>()
 }
 
-/// The lock is not held meanwhile: making one may need another.
-fn kept<T>(all: &Mutex<FxHashMap<usize, Arc<T>>>, plan: &Arc<Plan>, make: &dyn Fn() -> Result<T>) -> Result<Arc<T>> {
+/// Returns a plan's cached value, building it if necessary. The lock is not held meanwhile, because building one value may need another.
+fn get_or_build<T>(cache: &Mutex<FxHashMap<usize, Arc<T>>>, plan: &Arc<Plan>, build: &dyn Fn() -> Result<T>) -> Result<Arc<T>> {
     let address = Arc::as_ptr(plan).addr();
-    let known = all.lock().get(&address).cloned();
-    known.map_or_else(|| make().map(Arc::new).inspect(|made| _ = all.lock().insert(address, made.clone())), Ok)
+    let cached = cache.lock().get(&address).cloned();
+    cached.map_or_else(|| build().map(Arc::new).inspect(|built| _ = cache.lock().insert(address, built.clone())), Ok)
 }
 
 impl Env {
-    pub(super) fn found_once(&self, purpose: Use, subquery: &Subquery) -> Result<Arc<Found>> {
-        kept(&self.execution.kept.found, &subquery.plan, &|| self.find(purpose, subquery))
+    pub(super) fn run_subquery_cached(&self, kind: SubqueryKind, subquery: &Subquery) -> Result<Arc<SubqueryResult>> {
+        get_or_build(&self.execution.cache.results, &subquery.plan, &|| self.run_subquery(kind, subquery))
     }
 
-    pub(super) fn find(&self, purpose: Use, subquery: &Subquery) -> Result<Found> {
-        let mut found = Found { values: Vec::new(), keys: HashSet::new(), budget: self.budget() };
+    pub(super) fn run_subquery(&self, kind: SubqueryKind, subquery: &Subquery) -> Result<SubqueryResult> {
+        let mut result = SubqueryResult { values: Vec::new(), keys: HashSet::new(), budget: self.budget() };
         for chunk in self.run(&subquery.plan)? {
             let chunk = chunk?;
             for index in 0..chunk.rows {
                 let value = Row::new(self, &chunk, index).value(&subquery.output)?;
                 let bytes = 2 * value.bytes();
-                if purpose != Use::In {
-                    found.values.push(value);
-                } else if !found.keys.insert(value) {
+                if kind != SubqueryKind::In {
+                    result.values.push(value);
+                } else if !result.keys.insert(value) {
                     continue;
                 }
-                found.budget.add(bytes)?;
-                if matches!((purpose, found.values.len()), (Use::Exists, 1) | (Use::Scalar, 2)) {
-                    return Ok(found);
+                result.budget.add(bytes)?;
+                if matches!((kind, result.values.len()), (SubqueryKind::Exists, 1) | (SubqueryKind::Scalar, 2)) {
+                    return Ok(result);
                 }
             }
         }
-        Ok(found)
+        Ok(result)
     }
 
     fn index(&self, input: &Arc<Plan>, keys: &[[Expr; 2]]) -> Result<Index> {
-        let (rows, budget) = Held::whole(self.run(input)?, self.budget())?;
+        let (rows, budget) = ChunkBuffer::collect(self.run(input)?, self.budget())?;
         let mut index = Index { rows, by_key: HashMap::new(), budget };
-        let keys: Vec<_> = keys.iter().map(|[own, _]| own.clone()).collect();
+        let keys: Vec<_> = keys.iter().map(|[inner, _]| inner.clone()).collect();
         for row in 0..index.rows.rows {
             let key = Row::new(self, &index.rows, row).values(&keys)?;
             if !key.iter().any(Value::is_null) {
@@ -89,7 +89,7 @@ impl Env {
 }
 
 pub fn look_up(env: &Env, plan: &Arc<Plan>, keys: &[[Expr; 2]]) -> Result<Chunks> {
-    let index = kept(&env.execution.kept.indexes, plan, &|| env.index(&plan.inputs[0], keys))?;
+    let index = get_or_build(&env.execution.cache.indexes, plan, &|| env.index(&plan.inputs[0], keys))?;
     let key: Arguments = keys.iter().map(|[_, outer]| env.value(outer)).collect::<Result<_>>()?;
     let count = index.by_key.get(&key).map_or(0, Vec::len);
     Ok(Box::new(
@@ -99,8 +99,8 @@ pub fn look_up(env: &Env, plan: &Arc<Plan>, keys: &[[Expr; 2]]) -> Result<Chunks
     ))
 }
 
-pub fn last_round(env: &Env, work: u32, columns: &[Column]) -> Chunks {
-    let chunks = env.work.iter().rfind(|(id, _)| *id == work).into_iter().flat_map(|(_, held)| &held.chunks);
+pub fn scan_work_table(env: &Env, work: u32, columns: &[Column]) -> Chunks {
+    let chunks = env.work_tables.iter().rfind(|(id, _)| *id == work).into_iter().flat_map(|(_, buffer)| &buffer.chunks);
     let renamed = |chunk: &Chunk| {
         let arrays = chunk.columns.iter().map(|(_, array)| array.clone());
         Ok(Chunk { rows: chunk.rows, columns: columns.iter().copied().zip(arrays).collect() })
@@ -108,49 +108,49 @@ pub fn last_round(env: &Env, work: u32, columns: &[Column]) -> Chunks {
     Box::new(chunks.map(renamed).collect::<Vec<_>>().into_iter())
 }
 
-struct Rounds {
+struct Recursion {
     env: Env,
     step: Arc<Plan>,
     work: u32,
     columns: Vec<Column>,
     current: Chunks,
-    found: Held,
+    produced: ChunkBuffer,
     keys: Option<Vec<Expr>>,
     seen: HashSet<Arguments>,
     budget: Budget,
 }
 
 pub fn recursive(env: &Env, plan: &Plan, work: u32, columns: &[Column], keys: Option<Vec<Expr>>) -> Result<Chunks> {
-    let mut rounds = Rounds {
+    let mut recursion = Recursion {
         env: env.clone(),
         step: plan.inputs[1].clone(),
         work,
         columns: columns.to_vec(),
         current: env.run(&plan.inputs[0])?,
-        found: Held::new(env.budget()),
+        produced: ChunkBuffer::new(env.budget()),
         keys,
         seen: HashSet::new(),
         budget: env.budget(),
     };
-    Ok(Box::new(std::iter::from_fn(move || rounds.next().transpose())))
+    Ok(Box::new(std::iter::from_fn(move || recursion.next().transpose())))
 }
 
-impl Rounds {
+impl Recursion {
     fn next(&mut self) -> Result<Option<Chunk>> {
         loop {
             if let Some(chunk) = self.current.next() {
-                let chunk = self.unseen(chunk?.keep(&self.columns)?)?;
+                let chunk = self.unseen(chunk?.project(&self.columns)?)?;
                 if chunk.rows > 0 {
-                    self.found.push(chunk.clone())?;
+                    self.produced.push(chunk.clone())?;
                 }
                 return Ok(Some(chunk));
             }
-            if self.found.chunks.is_empty() {
+            if self.produced.chunks.is_empty() {
                 return Ok(None);
             }
-            let last = Arc::new(std::mem::replace(&mut self.found, Held::new(self.env.budget())));
-            let work = self.env.work.iter().cloned().chain([(self.work, last)]).collect();
-            self.current = Env { work, ..self.env.clone() }.run(&self.step)?;
+            let last = Arc::new(std::mem::replace(&mut self.produced, ChunkBuffer::new(self.env.budget())));
+            let work_tables = self.env.work_tables.iter().cloned().chain([(self.work, last)]).collect();
+            self.current = Env { work_tables, ..self.env.clone() }.run(&self.step)?;
         }
     }
 

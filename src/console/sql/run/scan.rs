@@ -1,4 +1,4 @@
-//! Reads tables, views and the catalogue.
+//! Scans of tables, views and the catalog.
 
 use super::chunk::{build, printed};
 use super::{Chunk, Chunks, Env};
@@ -8,7 +8,7 @@ use crate::console::sql::catalog::Origin;
 use crate::console::sql::errors::internal;
 use crate::console::sql::expr::Column;
 use crate::console::sql::plan::Scan;
-use crate::console::sql::types::text_form::{fitted, parse_integer, read, utf8};
+use crate::console::sql::types::text_form::{checked_integer, parse_integer, read, utf8};
 use crate::console::sql::types::{Storage, Value, modifier};
 use crate::pg_text::scalar::{from_hex, hex};
 use crate::record::Key;
@@ -28,18 +28,18 @@ impl Env {
     }
 }
 
-/// The text of a key; none where no row can have it.
+/// Returns a key in text format, or `None` if no row can have that key.
 pub fn key_of(table: &Table, columns: &[Column], values: &[Value]) -> Option<Vec<Bytes>> {
     let key = columns.iter().zip(&table.columns).filter(|(_, defined)| defined.key).zip(values);
     key.map(|((column, _), value)| {
-        let is_in_range = !column.ty.is_integer() || fitted(column.ty, Some(value.int())).is_ok();
-        let is_kept = modifier::apply(column.ty, column.modifier, value.clone(), true).is_ok_and(|kept| kept == *value);
-        printed(column.ty, value).filter(|_| is_in_range && is_kept)
+        let is_in_range = !column.ty.is_integer() || checked_integer(column.ty, Some(value.int())).is_ok();
+        let is_unchanged = modifier::apply(column.ty, column.modifier, value.clone(), true).is_ok_and(|coerced| coerced == *value);
+        printed(column.ty, value).filter(|_| is_in_range && is_unchanged)
     })
     .collect()
 }
 
-/// The key of a row from what [`Scan::row_key`] holds.
+/// Decodes a row's key from the value of its [`Scan::row_key`] column.
 pub fn row_key(digits: &str) -> Key {
     Key(from_hex(digits).unwrap_or_default().into())
 }
@@ -53,40 +53,40 @@ fn page_of<'a>(rows: impl Iterator<Item = Vec<Option<&'a [u8]>>>, width: usize) 
     page
 }
 
-fn picked(rows: &[Values], wanted: &[usize]) -> Page {
-    let rows = rows.iter().map(|row| wanted.iter().map(|at| row.get(*at).and_then(Option::as_deref)).collect());
-    page_of(rows, wanted.len())
+fn project(rows: &[Values], indexes: &[usize]) -> Page {
+    let rows = rows.iter().map(|row| indexes.iter().map(|at| row.get(*at).and_then(Option::as_deref)).collect());
+    page_of(rows, indexes.len())
 }
 
 pub fn scan(env: &Env, scan: &Scan, needed: &[Column]) -> Result<Chunks> {
-    let (wanted, columns): (Vec<_>, Vec<_>) =
+    let (indexes, columns): (Vec<_>, Vec<_>) =
         scan.columns.iter().enumerate().filter(|(_, it)| needed.contains(it)).unzip();
     let (caller, row_key, env) = (&env.execution.caller, scan.row_key, env.clone());
     let page = match (&scan.origin, &scan.key) {
-        (Origin::Table(table), None) => return whole_table(env, table, &wanted, columns, row_key),
+        (Origin::Table(table), None) => return full_scan(env, table, &indexes, columns, row_key),
         (Origin::Table(table), Some(key)) => {
             let values = key.iter().map(|value| env.value(value)).collect::<Result<Vec<_>>>()?;
             let Some(key) = key_of(table, &scan.columns, &values) else { return Ok(Box::new(std::iter::empty())) };
-            let (keys, rows): (_, Vec<_>) = caller.worker.ask(env.transaction()?.get(table, &key))?.into_iter().unzip();
-            Page { keys, ..picked(&rows, &wanted) }
+            let (keys, rows): (_, Vec<_>) = caller.worker.block_on_runtime(env.transaction()?.get(table, &key))?.into_iter().unzip();
+            Page { keys, ..project(&rows, &indexes) }
         }
-        (Origin::View(view), _) => picked(&caller.worker.ask(view.rows())?, &wanted),
+        (Origin::View(view), _) => project(&caller.worker.block_on_runtime(view.rows())?, &indexes),
         (Origin::System(system), _) => {
-            let rows = system.read(caller.catalog(), &wanted);
+            let rows = system.read(caller.catalog(), &indexes);
             page_of(
                 rows.iter().map(|row| row.iter().map(|it| it.as_deref().map(str::as_bytes)).collect()),
-                wanted.len(),
+                indexes.len(),
             )
         }
     };
     Ok(Box::new(std::iter::once(chunk_of(&env, page, &columns, row_key))))
 }
 
-fn whole_table(env: Env, table: &Table, wanted: &[usize], columns: Vec<Column>, key: Option<Column>) -> Result<Chunks> {
+fn full_scan(env: Env, table: &Table, indexes: &[usize], columns: Vec<Column>, key: Option<Column>) -> Result<Chunks> {
     let worker = env.execution.caller.worker.clone();
-    let mut pages = worker.ask(async { env.transaction()?.scan(table, wanted, key.is_some()) })?;
+    let mut pages = worker.block_on_runtime(async { env.transaction()?.scan(table, indexes, key.is_some()) })?;
     Ok(Box::new(std::iter::from_fn(move || {
-        let page = worker.ask(async { pages.next().await.transpose() }).transpose()?;
+        let page = worker.block_on_runtime(async { pages.next().await.transpose() }).transpose()?;
         Some(page.and_then(|page| chunk_of(&env, page, &columns, key)))
     })))
 }
@@ -94,7 +94,7 @@ fn whole_table(env: Env, table: &Table, wanted: &[usize], columns: Vec<Column>, 
 fn chunk_of(env: &Env, page: Page, columns: &[Column], row_key: Option<Column>) -> Result<Chunk> {
     let arrays = columns.iter().zip(page.columns).map(|(column, texts)| Ok((*column, array_of(env, *column, texts)?)));
     let chunk = Chunk { rows: page.rows, columns: arrays.collect::<Result<_>>()? };
-    chunk.with(row_key.as_slice(), &mut env.budget(), &mut |_, _, row| {
+    chunk.with_columns(row_key.as_slice(), &mut env.budget(), &mut |_, _, row| {
         Ok(page.keys.get(row).map(|key| hex(&key.0)).into())
     })
 }

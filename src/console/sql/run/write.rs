@@ -1,4 +1,4 @@
-//! Makes changes of a plan's rows. All are computed before the first is written, so a statement never reads its own writes.
+//! Turns a plan's rows into writes. All changes are computed before the first is written, so a statement never reads its own writes.
 
 use super::Env;
 use super::chunk::printed;
@@ -17,34 +17,34 @@ use crate::console::sql::types::{Value, order};
 use std::collections::HashSet;
 use std::sync::Arc;
 
-/// A change, and the row as it is then; none of a row that is deleted.
-type Made = Option<(database::Change, Arguments)>;
+/// A change and the resulting row, which is empty for a delete. `None` if the row is skipped.
+type RowWrite = Option<(database::Change, Arguments)>;
 
 struct Writer<'a> {
     env: &'a Env,
     change: &'a Change,
-    /// The keys of the rows that the statement has changed.
+    /// The keys of the rows that the statement has already changed.
     touched: HashSet<Arguments>,
     budget: Budget,
 }
 
-/// Answers the tag, and the rows of `RETURNING`.
+/// Runs a write, and returns the command tag and the rows of `RETURNING`.
 pub fn write(env: &Env, plan: &Arc<Plan>, change: &Change, returning: &[Expr]) -> Result<(String, Vec<Values>)> {
     let (worker, transaction) = (&env.execution.caller.worker, env.transaction()?);
     if !change.table.is_local {
-        // The database says why not, also where no row matches.
-        worker.ask(transaction.write(&change.table, Vec::new()))?;
+        // Let the database report why the table is not writable, even if no row matches.
+        worker.block_on_runtime(transaction.write(&change.table, Vec::new()))?;
     }
     let mut writer = Writer { env, change, touched: HashSet::new(), budget: env.budget() };
     let (mut changes, mut returned) = (Vec::new(), Vec::new());
     for chunk in env.run(plan)? {
         let chunk = chunk?;
         for row in (0..chunk.rows).map(|index| Row::new(env, &chunk, index)) {
-            let Some((made, values)) = writer.make(row)? else { continue };
+            let Some((row_change, values)) = writer.build_change(row)? else { continue };
             writer.budget.add(key_bytes(&values))?;
-            changes.push(made);
+            changes.push(row_change);
             if !returning.is_empty() {
-                let values = row.with(&named(&change.columns, values)).values(returning)?;
+                let values = row.with_overrides(&by_column_id(&change.columns, values)).values(returning)?;
                 writer.budget.add(key_bytes(&values))?;
                 returned.push(returning.iter().zip(&values).map(|(expr, value)| printed(expr.ty, value)).collect());
             }
@@ -56,11 +56,11 @@ pub fn write(env: &Env, plan: &Arc<Plan>, change: &Change, returning: &[Expr]) -
         Verb::Delete => format!("DELETE {}", changes.len()),
         Verb::Truncate => "TRUNCATE TABLE".to_owned(),
     };
-    worker.ask(transaction.write(&change.table, changes))?;
+    worker.block_on_runtime(transaction.write(&change.table, changes))?;
     Ok((tag, returned))
 }
 
-fn named(columns: &[Column], values: Arguments) -> Vec<(u32, Value)> {
+fn by_column_id(columns: &[Column], values: Arguments) -> Vec<(u32, Value)> {
     columns.iter().map(|column| column.id).zip(values).collect()
 }
 
@@ -69,15 +69,15 @@ impl Writer<'_> {
         self.change.columns.iter().zip(values).map(|(column, value)| printed(column.ty, value)).collect()
     }
 
-    /// Whether it is the first time.
+    /// Records a key, and returns whether it is new.
     fn touch(&mut self, key: Arguments) -> Result<bool> {
         self.budget.add(key_bytes(&key)).map(|()| self.touched.insert(key))
     }
 
-    fn make(&mut self, row: Row<'_>) -> Result<Made> {
+    fn build_change(&mut self, row: Row<'_>) -> Result<RowWrite> {
         let Some(column) = self.change.row_key else { return self.insert(row) };
         let key = row.value(&column.into())?;
-        // A join may bring a row several times; the first counts.
+        // A join may produce a row several times; only the first counts.
         if !self.touch([key.clone()].into_iter().collect())? {
             return Ok(None);
         }
@@ -88,11 +88,11 @@ impl Writer<'_> {
         }))
     }
 
-    fn insert(&mut self, row: Row<'_>) -> Result<Made> {
+    fn insert(&mut self, row: Row<'_>) -> Result<RowWrite> {
         let Change { table, columns, values, conflict, .. } = self.change;
         let values = row.values(values)?;
         let key: Vec<_> =
-            (0..columns.len()).filter(|at| table.columns[*at].key).map(|at| (columns[at].ty, &values[at])).collect();
+            (0..columns.len()).filter(|index| table.columns[*index].key).map(|at| (columns[at].ty, &values[at])).collect();
         let text = key.iter().map(|(ty, value)| printed(*ty, value)).collect::<Option<Vec<_>>>();
         if let (Some(conflict), Some(text)) = (conflict, text.filter(|text| !text.is_empty())) {
             let key = key.iter().map(|(ty, value)| order::key(*ty, value)).collect::<Result<Arguments>>()?;
@@ -101,9 +101,9 @@ impl Writer<'_> {
                 (true, false) => return fail("21000", "ON CONFLICT DO UPDATE command cannot affect row a second time"),
                 (false, _) => {}
             }
-            if let Some(old) = self.env.execution.caller.worker.ask(self.env.transaction()?.get(table, &text))? {
-                let made = self.resolve(row, conflict, old, values)?;
-                return if made.is_some() { self.touch(key).map(|_| made) } else { Ok(None) };
+            if let Some(old) = self.env.execution.caller.worker.block_on_runtime(self.env.transaction()?.get(table, &text))? {
+                let resolved = self.resolve(row, conflict, old, values)?;
+                return if resolved.is_some() { self.touch(key).map(|_| resolved) } else { Ok(None) };
             }
             self.touch(key)?;
         }
@@ -116,14 +116,14 @@ impl Writer<'_> {
         conflict: &OnConflict,
         (key, old): (crate::record::Key, Values),
         new: Arguments,
-    ) -> Result<Made> {
+    ) -> Result<RowWrite> {
         let old = self.change.columns.iter().zip(&old).map(|(column, text)| match text {
             Some(text) => read(column.ty, utf8(text)?),
             None => Ok(Value::Null),
         });
-        let both = [named(&self.change.columns, old.collect::<Result<_>>()?), named(&conflict.excluded, new)].concat();
-        let row = row.with(&both);
-        if conflict.values.is_empty() || !row.meets(&conflict.conditions)? {
+        let both = [by_column_id(&self.change.columns, old.collect::<Result<_>>()?), by_column_id(&conflict.excluded, new)].concat();
+        let row = row.with_overrides(&both);
+        if conflict.values.is_empty() || !row.satisfies(&conflict.conditions)? {
             return Ok(None);
         }
         let values = row.values(&conflict.values)?;

@@ -1,15 +1,15 @@
-//! Operators, by precedence.
+//! Parses operators by precedence.
 
 use super::parser::Parser;
 use super::{Call, Term};
 use crate::console::error::Result;
-use crate::console::sql::errors::refuse;
+use crate::console::sql::errors::unsupported;
 use crate::console::statement::lexer::Class;
 
-/// From the weakest.
+/// Precedence levels, from the loosest to the tightest binding.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Level {
-    Whole,
+    Lowest,
     Or,
     And,
     Not,
@@ -36,14 +36,14 @@ fn negated_if(is_negated: bool, term: Term) -> Term {
 
 impl Parser<'_> {
     pub fn term(&mut self) -> Result<Term> {
-        self.term_above(Level::Whole)
+        self.term_above(Level::Lowest)
     }
 
     pub fn term_above(&mut self, floor: Level) -> Result<Term> {
         self.nested(|parser| {
             let mut left = parser.prefixed()?;
             while let Some(level) = parser.level().filter(|level| *level > floor) {
-                left = parser.continued(left, level)?;
+                left = parser.infix(left, level)?;
                 parser.grow()?;
                 if level == Level::Comparison && parser.level() == Some(level) {
                     return Err(parser.unexpected());
@@ -67,7 +67,7 @@ impl Parser<'_> {
             "at" if self.peek(1) == "time" => Level::Zone,
             "collate" => Level::Collate,
             "::" | "[" | "." => Level::Suffix,
-            _ if self.class(0) == Some(Class::Operator) || self.sees("operator (") => Level::Other,
+            _ if self.class(0) == Some(Class::Operator) || self.is_at("operator (") => Level::Other,
             _ => return None,
         })
     }
@@ -82,7 +82,7 @@ impl Parser<'_> {
         let operator = self.operator()?;
         Ok(match (operator.as_str(), self.term_above(level)?) {
             ("not", operand) => Term::Not(Box::new(operand)),
-            // The least integer has no positive counterpart of its type.
+            // Fold the sign into the literal: the minimum integer has no positive counterpart in its type.
             ("-", Term::Number(digits)) => {
                 Term::Number(digits.strip_prefix('-').map_or(format!("-{digits}"), str::to_owned))
             }
@@ -100,7 +100,7 @@ impl Parser<'_> {
         })
     }
 
-    fn continued(&mut self, left: Term, level: Level) -> Result<Term> {
+    fn infix(&mut self, left: Term, level: Level) -> Result<Term> {
         match level {
             Level::Or | Level::And => {
                 let mut terms = vec![left];
@@ -156,7 +156,7 @@ impl Parser<'_> {
 
     fn pattern(&mut self, left: Term) -> Result<Term> {
         let is_negated = self.eat("not");
-        self.refuse_any(&["similar to", "between symmetric"])?;
+        self.reject_clauses(&["similar to", "between symmetric"])?;
         let test = if self.eat("between") {
             let low = self.term_above(Level::Pattern)?;
             self.expect("and")?;
@@ -184,13 +184,13 @@ impl Parser<'_> {
             return Ok(Term::Cast(Box::new(left), self.type_name()?));
         }
         if self.eat(".") {
-            self.refuse_any(&["*"])?;
+            self.reject_clauses(&["*"])?;
             return Ok(Term::Field(Box::new(left), self.label()?));
         }
         self.expect("[")?;
-        let index = if self.sees(":") { Term::Null } else { self.term()? };
-        if self.sees(":") || self.sees("] [") {
-            return refuse("slices of arrays, and arrays of several dimensions");
+        let index = if self.is_at(":") { Term::Null } else { self.term()? };
+        if self.is_at(":") || self.is_at("] [") {
+            return unsupported("slices of arrays, and arrays of several dimensions");
         }
         self.expect("]")?;
         Ok(Term::Element(Box::new([left, index])))

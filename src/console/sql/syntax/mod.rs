@@ -1,5 +1,4 @@
-//! Statements as they are written. The grammar and the precedence of operators are PostgreSQL's, and the tree has no place for what
-//! the engine would ignore.
+//! The syntax tree and parser. The grammar and operator precedence are PostgreSQL's. The tree cannot represent anything that the engine would ignore.
 
 mod expression;
 mod lexemes;
@@ -7,7 +6,7 @@ mod parser;
 mod primary;
 mod query;
 mod statement;
-pub mod words;
+pub mod keywords;
 
 use super::sequence::Numbering;
 pub use parser::{parse_expression, parse_name, parse_statement, parse_type};
@@ -17,8 +16,8 @@ use std::sync::Arc;
 #[derive(Clone, Debug)]
 pub struct Name {
     pub parts: Vec<String>,
-    /// In bytes of the statement.
-    pub at: usize,
+    /// The byte offset in the statement.
+    pub offset: usize,
 }
 
 impl Name {
@@ -51,7 +50,7 @@ pub enum Term {
     Bool(bool),
     Number(String),
     String(String),
-    /// From 0.
+    /// A parameter's zero-based index.
     Parameter(usize),
     Default,
     Column(Name),
@@ -102,17 +101,17 @@ pub struct Call {
 
 #[derive(Debug, Default)]
 pub struct Window {
-    /// A window of the `WINDOW` clause that this one adds to.
+    /// The window of the `WINDOW` clause that this one extends.
     pub base: Option<String>,
     pub partition: Vec<Term>,
     pub order: Vec<Order>,
     pub frame: Option<Frame>,
 }
 
-/// Distances from the current row; `None` is unbounded.
+/// A window frame, as offsets from the current row. `None` is unbounded.
 #[derive(Clone, Copy, Debug)]
 pub struct Frame {
-    /// Whether a row's equals count as the row itself: `RANGE`.
+    /// Whether the current row's peers count as the current row, as with `RANGE`.
     pub with_peers: bool,
     pub start: Option<i64>,
     pub end: Option<i64>,
@@ -127,16 +126,16 @@ pub struct Order {
 
 #[derive(Debug)]
 pub struct Query {
-    pub with: Vec<Arc<Common>>,
+    pub with: Vec<Arc<Cte>>,
     pub body: Body,
     pub order: Vec<Order>,
     pub limit: Option<Term>,
     pub offset: Option<Term>,
 }
 
-/// A query of a `WITH` clause.
+/// A common table expression: one query of a `WITH` clause.
 #[derive(Debug)]
-pub struct Common {
+pub struct Cte {
     pub alias: Alias,
     pub query: Query,
     pub is_recursive: bool,
@@ -159,7 +158,7 @@ pub enum SetOperation {
 
 #[derive(Debug, Default)]
 pub struct Select {
-    /// Empty for a plain `DISTINCT`.
+    /// The `DISTINCT ON` terms; empty for a plain `DISTINCT`.
     pub distinct: Option<Vec<Term>>,
     pub targets: Vec<Target>,
     pub from: Option<Source>,
@@ -214,7 +213,7 @@ pub enum Parsed {
 
 #[derive(Debug)]
 pub struct Write {
-    pub with: Vec<Arc<Common>>,
+    pub with: Vec<Arc<Cte>>,
     pub table: Name,
     pub alias: Option<String>,
     pub action: Action,
@@ -223,15 +222,15 @@ pub struct Write {
 
 #[derive(Debug)]
 pub enum Action {
-    /// Without rows: `DEFAULT VALUES`.
+    /// `rows` is `None` for `DEFAULT VALUES`.
     Insert {
         columns: Vec<String>,
-        /// Columns that are `GENERATED ALWAYS` take values, too.
+        /// `OVERRIDING SYSTEM VALUE`: columns that are `GENERATED ALWAYS` accept values too.
         is_overriding: bool,
         rows: Option<Box<Query>>,
         conflict: Option<Conflict>,
     },
-    /// Without assignments: `DELETE`.
+    /// `UPDATE`, or `DELETE` if there are no assignments.
     Change {
         assignments: Vec<(String, Term)>,
         from: Option<Source>,
@@ -244,7 +243,7 @@ pub enum Action {
 pub struct Conflict {
     pub columns: Vec<String>,
     pub constraint: Option<String>,
-    /// None for `DO NOTHING`.
+    /// Empty for `DO NOTHING`.
     pub assignments: Vec<(String, Term)>,
     pub filter: Option<Term>,
 }
@@ -260,7 +259,7 @@ pub struct ColumnDefinition {
     pub name: String,
     pub type_name: TypeName,
     pub not_null: bool,
-    /// As it was written.
+    /// The default expression's original text.
     pub default: Option<String>,
     pub numbering: Option<Numbering>,
 }

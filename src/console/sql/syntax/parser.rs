@@ -1,29 +1,29 @@
-//! The cursor over the tokens, with names and names of types. It never goes back far, so its time is linear.
+//! The parser's cursor over the tokens, and the parsing of names and type names. It never backtracks far, so it runs in linear time.
 
 use super::lexemes::{Lexeme, lexemes};
-use super::words::is_reserved;
+use super::keywords::is_reserved;
 use super::{Name, Parsed, Term, TypeName};
 use crate::console::error::{Result, SqlError};
-use crate::console::sql::errors::{excerpt, refuse, too_complex};
+use crate::console::sql::errors::{excerpt, unsupported, too_complex};
 use crate::console::statement::lexer::{Class, syntax_error};
 
-/// With whether `EXPLAIN` stands before it.
+/// Parses a statement, and also returns whether `EXPLAIN` precedes it.
 pub fn parse_statement(text: &str, depth_max: usize) -> Result<(Parsed, bool)> {
-    Parser::whole(text, depth_max, |parser| {
+    Parser::parse_all(text, depth_max, |parser| {
         parser.explain().and_then(|is_explained| Ok((parser.statement()?, is_explained)))
     })
 }
 
 pub fn parse_expression(text: &str, depth_max: usize) -> Result<Term> {
-    Parser::whole(text, depth_max, Parser::term)
+    Parser::parse_all(text, depth_max, Parser::term)
 }
 
 pub fn parse_name(text: &str) -> Result<Name> {
-    Parser::whole(text, 1, |parser| Ok(Name { parts: parser.separated(".", Parser::label)?, at: 0 }))
+    Parser::parse_all(text, 1, |parser| Ok(Name { parts: parser.separated(".", Parser::label)?, offset: 0 }))
 }
 
 pub fn parse_type(text: &str) -> Result<TypeName> {
-    Parser::whole(text, 1, Parser::type_name)
+    Parser::parse_all(text, 1, Parser::type_name)
 }
 
 pub(super) struct Parser<'a> {
@@ -31,18 +31,18 @@ pub(super) struct Parser<'a> {
     pub tokens: Vec<Lexeme>,
     pub next: usize,
     depth_max: usize,
-    /// Of the parser's own calls.
+    /// The parser's recursion depth.
     depth: usize,
-    /// Of the tree that is being read: `a + b + c` grows without a call.
+    /// The height of the tree that is being parsed: `a + b + c` makes it grow without recursion.
     height: usize,
 }
 
 impl<'a> Parser<'a> {
-    fn whole<T>(text: &'a str, depth_max: usize, read: fn(&mut Self) -> Result<T>) -> Result<T> {
+    fn parse_all<T>(text: &'a str, depth_max: usize, read: fn(&mut Self) -> Result<T>) -> Result<T> {
         let mut parser = Self { text, tokens: lexemes(text)?, next: 0, depth_max, depth: 0, height: 0 };
-        let whole = read(&mut parser)?;
+        let parsed = read(&mut parser)?;
         while parser.eat(";") {}
-        if parser.next < parser.tokens.len() { Err(parser.unexpected()) } else { Ok(whole) }
+        if parser.next < parser.tokens.len() { Err(parser.unexpected()) } else { Ok(parsed) }
     }
 
     pub fn nested<T>(&mut self, read: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
@@ -82,10 +82,10 @@ impl<'a> Parser<'a> {
         self.tokens.get(self.next + ahead).map(|token| token.class)
     }
 
-    /// A key word or sign; empty for all other tokens.
+    /// Returns the keyword, operator or punctuation `ahead` tokens on, or an empty string for any other token.
     pub fn peek(&self, ahead: usize) -> &str {
         match self.tokens.get(self.next + ahead) {
-            Some(Lexeme { class: Class::Word | Class::Operator | Class::Sign, text, .. }) => text,
+            Some(Lexeme { class: Class::Word | Class::Operator | Class::Punctuation, text, .. }) => text,
             _ => "",
         }
     }
@@ -95,26 +95,26 @@ impl<'a> Parser<'a> {
         self.tokens.get(self.next - 1).map(|token| token.text.clone()).unwrap_or_default()
     }
 
-    /// Whether these words, with spaces between them, come next.
-    pub fn sees(&self, words: &str) -> bool {
+    /// Returns whether these space-separated words come next.
+    pub fn is_at(&self, words: &str) -> bool {
         words.split(' ').enumerate().all(|(ahead, word)| self.peek(ahead) == word)
     }
 
     pub fn eat(&mut self, words: &str) -> bool {
-        let is_there = self.sees(words);
-        if is_there {
+        let is_match = self.is_at(words);
+        if is_match {
             self.next += words.split(' ').count();
         }
-        is_there
+        is_match
     }
 
     pub fn expect(&mut self, words: &str) -> Result {
         if self.eat(words) { Ok(()) } else { Err(self.unexpected()) }
     }
 
-    /// Refuses these clauses by name.
-    pub fn refuse_any(&self, clauses: &[&str]) -> Result {
-        clauses.iter().find(|clause| self.sees(clause)).map_or(Ok(()), |clause| refuse(clause.to_uppercase()))
+    /// Fails with an error that names the clause if one of these unsupported clauses comes next.
+    pub fn reject_clauses(&self, clauses: &[&str]) -> Result {
+        clauses.iter().find(|clause| self.is_at(clause)).map_or(Ok(()), |clause| unsupported(clause.to_uppercase()))
     }
 
     pub fn after<T>(&mut self, words: &str, read: fn(&mut Self) -> Result<T>) -> Result<Option<T>> {
@@ -144,15 +144,15 @@ impl<'a> Parser<'a> {
         self.enclosed(|parser| parser.separated(",", read))
     }
 
-    pub fn sees_identifier(&self) -> bool {
+    pub fn is_at_identifier(&self) -> bool {
         self.class(0) == Some(Class::Quoted) || (self.class(0) == Some(Class::Word) && !is_reserved(self.peek(0)))
     }
 
     pub fn identifier(&mut self) -> Result<String> {
-        if self.sees_identifier() { Ok(self.take()) } else { Err(self.unexpected()) }
+        if self.is_at_identifier() { Ok(self.take()) } else { Err(self.unexpected()) }
     }
 
-    /// A name where key words are allowed, too.
+    /// Parses a name in a position where reserved keywords are allowed too.
     pub fn label(&mut self) -> Result<String> {
         if matches!(self.class(0), Some(Class::Word | Class::Quoted)) {
             Ok(self.take())
@@ -162,15 +162,15 @@ impl<'a> Parser<'a> {
     }
 
     pub fn name(&mut self) -> Result<Name> {
-        let mut name = Name { at: self.position(), parts: vec![self.identifier()?] };
-        while !self.sees(". *") && self.eat(".") {
+        let mut name = Name { offset: self.position(), parts: vec![self.identifier()?] };
+        while !self.is_at(". *") && self.eat(".") {
             name.parts.push(self.label()?);
         }
         Ok(name)
     }
 
     pub fn column_names(&mut self) -> Result<Vec<String>> {
-        if self.sees("(") { self.enclosed_list(Self::identifier) } else { Ok(Vec::new()) }
+        if self.is_at("(") { self.enclosed_list(Self::identifier) } else { Ok(Vec::new()) }
     }
 
     pub fn integer(&mut self) -> Result<i32> {
@@ -187,7 +187,7 @@ impl<'a> Parser<'a> {
             Some(name) => name.to_owned(),
             None => self.name()?.last().to_owned(),
         };
-        let mut modifiers = if self.sees("(") { self.enclosed_list(Self::integer)? } else { Vec::new() };
+        let mut modifiers = if self.is_at("(") { self.enclosed_list(Self::integer)? } else { Vec::new() };
         match spelled {
             Some("bpchar") if modifiers.is_empty() => modifiers.push(1),
             Some("float8") if modifiers.pop().is_some_and(|bits| bits <= 24) => name = "float4".into(),
@@ -204,7 +204,7 @@ impl<'a> Parser<'a> {
     }
 }
 
-/// The standard's names of types, the longer first.
+/// The SQL standard's type names, each listed before its own prefixes.
 const SPELLINGS: [(&str, &str); 18] = [
     ("bigint", "int8"),
     ("bit varying", "varbit"),

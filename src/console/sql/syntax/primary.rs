@@ -1,10 +1,10 @@
-//! What operators stand between: constants, names, calls, and the standard's functions with a syntax of their own.
+//! Primary expressions: constants, names, calls, and the SQL standard's functions with special syntax.
 
 use super::expression::{Level, call};
 use super::parser::Parser;
 use super::{Call, Frame, Name, Term, Window};
 use crate::console::error::Result;
-use crate::console::sql::errors::{fail, refuse};
+use crate::console::sql::errors::{fail, unsupported};
 use crate::console::statement::lexer::Class;
 
 impl Parser<'_> {
@@ -16,16 +16,16 @@ impl Parser<'_> {
                 Ok(number @ 1..) => Ok(Term::Parameter(usize::from(number) - 1)),
                 _ => fail("42P02", "parameters are $1 to $65535"),
             },
-            Some(Class::Word) => self.key_word()?.map_or_else(|| self.named(), Ok),
+            Some(Class::Word) => self.keyword()?.map_or_else(|| self.named(), Ok),
             Some(Class::Quoted) => self.named(),
-            _ if self.eat("*") => Ok(Term::Star(Name { parts: Vec::new(), at: self.position() })),
+            _ if self.eat("*") => Ok(Term::Star(Name { parts: Vec::new(), offset: self.position() })),
             _ => self.in_parentheses(),
         }
     }
 
     pub fn in_parentheses(&mut self) -> Result<Term> {
         self.enclosed(|parser| {
-            if parser.sees_query() {
+            if parser.is_at_query() {
                 return Ok(Term::Subquery(Box::new(parser.query()?)));
             }
             match <[Term; 1]>::try_from(parser.separated(",", Self::term)?) {
@@ -36,8 +36,8 @@ impl Parser<'_> {
         })
     }
 
-    fn key_word(&mut self) -> Result<Option<Term>> {
-        let (word, is_called) = (self.take(), self.sees("("));
+    fn keyword(&mut self) -> Result<Option<Term>> {
+        let (word, is_called) = (self.take(), self.is_at("("));
         Ok(Some(match word.as_str() {
             "null" => Term::Null,
             "true" | "false" => Term::Bool(word == "true"),
@@ -73,13 +73,13 @@ impl Parser<'_> {
             return Ok(constant);
         }
         let name = self.name()?;
-        if self.sees("(") {
+        if self.is_at("(") {
             return Ok(Term::Call(Box::new(self.call_of(&name)?)));
         }
         Ok(if self.eat(". *") { Term::Star(name) } else { Term::Column(name) })
     }
 
-    /// `date '2026-01-01'`.
+    /// Parses a constant such as `date '2026-01-01'`.
     fn typed_constant(&mut self) -> Result<Option<Term>> {
         let start = self.next;
         let Some(mut type_name) = self.type_name().ok().filter(|_| self.class(0) == Some(Class::Text)) else {
@@ -94,7 +94,7 @@ impl Parser<'_> {
             && matches!(self.peek(0), "year" | "month" | "day" | "hour" | "minute" | "second")
         {
             if text.trim().parse::<i32>().is_err() || self.peek(1) == "to" {
-                return refuse("fields behind an interval, but for one behind a whole number");
+                return unsupported("fields behind an interval, but for one behind a whole number");
             }
             text = format!("{text} {}", self.take());
         }
@@ -109,8 +109,8 @@ impl Parser<'_> {
     fn call(&mut self, name: String) -> Result<Call> {
         self.expect("(")?;
         let mut call = Call { name, is_distinct: !self.eat("all") && self.eat("distinct"), ..Call::default() };
-        self.refuse_any(&["variadic"])?;
-        if !self.sees(")") {
+        self.reject_clauses(&["variadic"])?;
+        if !self.is_at(")") {
             call.arguments = self.separated(",", Self::term)?;
             call.order = self.list_after("order by", Self::order)?;
         }
@@ -128,17 +128,17 @@ impl Parser<'_> {
     }
 
     pub fn window(&mut self) -> Result<Window> {
-        if !self.sees("(") {
+        if !self.is_at("(") {
             return Ok(Window { base: Some(self.identifier()?), ..Window::default() });
         }
         self.enclosed(|parser| {
             let has_base =
-                parser.sees_identifier() && !matches!(parser.peek(0), "partition" | "rows" | "range" | "groups");
+                parser.is_at_identifier() && !matches!(parser.peek(0), "partition" | "rows" | "range" | "groups");
             let base = has_base.then(|| parser.take());
             let partition = parser.list_after("partition by", Self::term)?;
             let order = parser.list_after("order by", Self::order)?;
             let frame = if matches!(parser.peek(0), "rows" | "range") { Some(parser.frame()?) } else { None };
-            parser.refuse_any(&["groups", "exclude"])?;
+            parser.reject_clauses(&["groups", "exclude"])?;
             Ok(Window { base, partition, order, frame })
         })
     }
@@ -162,14 +162,14 @@ impl Parser<'_> {
             return Ok(Some(0));
         }
         if with_peers || self.class(0) != Some(Class::Number) {
-            return refuse("distances in a window's frame, but for numbers behind ROWS");
+            return unsupported("distances in a window's frame, but for numbers behind ROWS");
         }
         let rows = i64::from(self.integer()?);
         if self.eat("preceding") { Ok(Some(-rows)) } else { self.expect("following").map(|()| Some(rows)) }
     }
 
     fn case(&mut self) -> Result<Term> {
-        let operand = if self.sees("when") { None } else { Some(Box::new(self.term()?)) };
+        let operand = if self.is_at("when") { None } else { Some(Box::new(self.term()?)) };
         self.expect("when")?;
         let branches = self.separated("when", |parser| {
             let condition = parser.term()?;
@@ -185,8 +185,8 @@ impl Parser<'_> {
         if self.eat("[ ]") {
             return Ok(Term::Array(Vec::new()));
         }
-        if self.sees("[ [") {
-            return refuse("arrays of several dimensions");
+        if self.is_at("[ [") {
+            return unsupported("arrays of several dimensions");
         }
         let elements = self.list_after("[", Self::term)?;
         self.expect("]").map(|()| Term::Array(elements))
@@ -221,7 +221,7 @@ impl Parser<'_> {
     fn trim(&mut self) -> Result<Term> {
         let sides = [("leading", "ltrim"), ("trailing", "rtrim"), ("both", "btrim")];
         let name = sides.iter().find(|(side, _)| self.eat(side)).map_or("btrim", |(_, name)| name);
-        let first = if self.sees("from") { Vec::new() } else { self.separated(",", Self::term)? };
+        let first = if self.is_at("from") { Vec::new() } else { self.separated(",", Self::term)? };
         let mut arguments = self.list_after("from", Self::term)?;
         arguments.extend(first);
         Ok(call(name, arguments))

@@ -1,31 +1,31 @@
-//! `SELECT`, `VALUES`, and what combines them.
+//! Parses `SELECT`, `VALUES` and set operations.
 
 use super::parser::Parser;
-use super::{Alias, Body, Common, JoinKind, JoinOn, Name, Order, Query, Select, SetOperation, Source, Target, Term};
+use super::{Alias, Body, Cte, JoinKind, JoinOn, Name, Order, Query, Select, SetOperation, Source, Target, Term};
 use crate::console::error::Result;
-use crate::console::sql::errors::refuse;
+use crate::console::sql::errors::unsupported;
 use crate::console::statement::lexer::Class;
 use std::sync::Arc;
 
 impl Query {
-    fn of(body: Body) -> Self {
+    fn new(body: Body) -> Self {
         Self { with: Vec::new(), body, order: Vec::new(), limit: None, offset: None }
     }
 
-    /// Whether it is its body and nothing more.
+    /// Returns whether the query has no clauses besides its body.
     pub fn is_bare(&self) -> bool {
         self.with.is_empty() && self.order.is_empty() && self.limit.is_none() && self.offset.is_none()
     }
 
-    /// Itself in a form that can take more clauses.
-    fn bare(self) -> Self {
-        if self.is_bare() { self } else { Self::of(Body::Nested(Box::new(self))) }
+    /// Returns the query in a form that accepts further clauses, nesting it if necessary.
+    fn into_bare(self) -> Self {
+        if self.is_bare() { self } else { Self::new(Body::Nested(Box::new(self))) }
     }
 }
 
 impl Parser<'_> {
-    pub fn sees_query(&self) -> bool {
-        matches!(self.peek(0), "select" | "with" | "table") || self.sees("values (")
+    pub fn is_at_query(&self) -> bool {
+        matches!(self.peek(0), "select" | "with" | "table") || self.is_at("values (")
     }
 
     pub fn query(&mut self) -> Result<Query> {
@@ -33,48 +33,48 @@ impl Parser<'_> {
         self.query_with(with)
     }
 
-    pub fn query_with(&mut self, with: Vec<Arc<Common>>) -> Result<Query> {
+    pub fn query_with(&mut self, with: Vec<Arc<Cte>>) -> Result<Query> {
         self.nested(|parser| {
             let first = parser.operand()?;
             let query = parser.query_from(first)?;
             Ok(match (with.is_empty(), query.with.is_empty()) {
                 (true, _) => query,
                 (false, true) => Query { with, ..query },
-                (false, false) => Query { with, ..query.bare() },
+                (false, false) => Query { with, ..query.into_bare() },
             })
         })
     }
 
-    pub fn with(&mut self) -> Result<Vec<Arc<Common>>> {
-        let is_recursive = self.sees("with recursive");
-        let commons = self.list_after(if is_recursive { "with recursive" } else { "with" }, |parser| {
+    pub fn with(&mut self) -> Result<Vec<Arc<Cte>>> {
+        let is_recursive = self.is_at("with recursive");
+        let ctes = self.list_after(if is_recursive { "with recursive" } else { "with" }, |parser| {
             let alias = Alias { name: parser.identifier()?, columns: parser.column_names()? };
             parser.expect("as")?;
             let _hint = parser.eat("materialized") || parser.eat("not materialized");
             if matches!(parser.peek(1), "insert" | "update" | "delete") {
-                return refuse("writes in WITH");
+                return unsupported("writes in WITH");
             }
             Ok((alias, parser.enclosed(Self::query)?))
         })?;
-        Ok(commons.into_iter().map(|(alias, query)| Arc::new(Common { alias, query, is_recursive })).collect())
+        Ok(ctes.into_iter().map(|(alias, query)| Arc::new(Cte { alias, query, is_recursive })).collect())
     }
 
-    /// The rest of a query whose first operand was read.
+    /// Parses the rest of a query whose first operand has been parsed.
     pub fn query_from(&mut self, first: Query) -> Result<Query> {
         let mut query = self.intersections(first)?;
         while matches!(self.peek(0), "union" | "except") {
             let operation = if self.take() == "union" { SetOperation::Union } else { SetOperation::Except };
             let all = !self.eat("distinct") && self.eat("all");
             let right = self.nested(|parser| parser.operand().and_then(|first| parser.intersections(first)))?;
-            query = Query::of(Body::Set { operation, all, sides: Box::new([query, right]) });
+            query = Query::new(Body::Set { operation, all, sides: Box::new([query, right]) });
             self.grow()?;
         }
         if matches!(self.peek(0), "order" | "limit" | "offset" | "fetch") {
-            query = query.bare();
+            query = query.into_bare();
             query.order = self.list_after("order by", Self::order)?;
             self.limits(&mut query)?;
         }
-        self.refuse_any(&["for update", "for share", "for no key update", "for key share"])?;
+        self.reject_clauses(&["for update", "for share", "for no key update", "for key share"])?;
         Ok(query)
     }
 
@@ -82,7 +82,7 @@ impl Parser<'_> {
         while self.eat("intersect") {
             let all = !self.eat("distinct") && self.eat("all");
             let sides = Box::new([query, self.nested(Self::operand)?]);
-            query = Query::of(Body::Set { operation: SetOperation::Intersect, all, sides });
+            query = Query::new(Body::Set { operation: SetOperation::Intersect, all, sides });
             self.grow()?;
         }
         Ok(query)
@@ -96,7 +96,7 @@ impl Parser<'_> {
                 let is_one = matches!(self.peek(0), "row" | "rows");
                 query.limit = Some(if is_one { Term::Number("1".into()) } else { self.term()? });
                 let _noise = self.eat("row") || self.eat("rows");
-                self.refuse_any(&["with ties"])?;
+                self.reject_clauses(&["with ties"])?;
                 self.expect("only")?;
             } else if query.offset.is_none() && self.eat("offset") {
                 query.offset = Some(self.term()?);
@@ -109,7 +109,7 @@ impl Parser<'_> {
 
     pub fn order(&mut self) -> Result<Order> {
         let term = self.term()?;
-        self.refuse_any(&["using"])?;
+        self.reject_clauses(&["using"])?;
         let descending = !self.eat("asc") && self.eat("desc");
         let nulls_first = self.eat("nulls first") || (!self.eat("nulls last") && descending);
         Ok(Order { term, descending, nulls_first })
@@ -119,14 +119,14 @@ impl Parser<'_> {
         let select = if self.eat("select") {
             self.select()?
         } else if self.eat("table") {
-            let all = Target { term: Term::Star(Name { parts: Vec::new(), at: 0 }), alias: None };
+            let all = Target { term: Term::Star(Name { parts: Vec::new(), offset: 0 }), alias: None };
             Select { targets: vec![all], from: Some(Source::Table(self.name()?, None)), ..Select::default() }
         } else if self.eat("values") {
-            return Ok(Query::of(Body::Values(self.separated(",", |parser| parser.enclosed_list(Self::term))?)));
+            return Ok(Query::new(Body::Values(self.separated(",", |parser| parser.enclosed_list(Self::term))?)));
         } else {
             return self.enclosed(Self::query);
         };
-        Ok(Query::of(Body::Select(Box::new(select))))
+        Ok(Query::new(Body::Select(Box::new(select))))
     }
 
     fn select(&mut self) -> Result<Select> {
@@ -137,11 +137,11 @@ impl Parser<'_> {
         if self.class(0).is_some() && !matches!(self.peek(0), "from" | "where" | ")" | ";") {
             select.targets = self.separated(",", Self::target)?;
         }
-        self.refuse_any(&["into"])?;
+        self.reject_clauses(&["into"])?;
         select.from = self.after("from", Self::sources)?;
         select.filter = self.after("where", Self::term)?;
         select.group = self.list_after("group by", |parser| {
-            parser.refuse_any(&["rollup (", "cube (", "grouping sets", "( )"])?;
+            parser.reject_clauses(&["rollup (", "cube (", "grouping sets", "( )"])?;
             parser.term()
         })?;
         select.having = self.after("having", Self::term)?;
@@ -153,19 +153,19 @@ impl Parser<'_> {
         Ok(select)
     }
 
-    /// `of` is also a name, which no time follows.
-    pub fn sees_as_of(&self) -> bool {
+    /// Returns whether an `AS OF` clause comes next. `new` can also be an alias, in which case no time follows.
+    pub fn is_at_as_of(&self) -> bool {
         let is_time = match self.class(2) {
-            Some(Class::Word) => !super::words::is_reserved(self.peek(2)) || self.peek(2).starts_with("current_"),
-            Some(Class::Sign) => self.peek(2) == "(",
+            Some(Class::Word) => !super::keywords::is_reserved(self.peek(2)) || self.peek(2).starts_with("current_"),
+            Some(Class::Punctuation) => self.peek(2) == "(",
             kind => kind.is_some(),
         };
-        is_time && self.sees("as of")
+        is_time && self.is_at("as of")
     }
 
     pub fn target(&mut self) -> Result<Target> {
         let term = self.term()?;
-        let is_named = !self.sees_as_of() && (self.eat("as") || self.sees_identifier());
+        let is_named = !self.is_at_as_of() && (self.eat("as") || self.is_at_identifier());
         Ok(Target { term, alias: if is_named { Some(self.label()?) } else { None } })
     }
 
@@ -203,7 +203,7 @@ impl Parser<'_> {
     fn source(&mut self) -> Result<Source> {
         let is_lateral = self.eat("lateral");
         if self.eat("(") {
-            let query = match self.sees_query() {
+            let query = match self.is_at_query() {
                 true => self.query()?,
                 false => match self.nested(Self::joined)? {
                     Source::Query { query, alias: None, .. } => self.query_from(*query)?,
@@ -215,17 +215,17 @@ impl Parser<'_> {
         }
         self.eat("only");
         let name = self.name()?;
-        if self.sees("(") {
+        if self.is_at("(") {
             let call = Box::new(self.call_of(&name)?);
             return Ok(Source::Function { call, with_ordinality: self.eat("with ordinality"), alias: self.alias()? });
         }
         let alias = self.alias()?;
-        self.refuse_any(&["tablesample"])?;
+        self.reject_clauses(&["tablesample"])?;
         Ok(Source::Table(name, alias))
     }
 
     fn alias(&mut self) -> Result<Option<Alias>> {
-        if self.sees_as_of() || !(self.eat("as") || self.sees_identifier()) {
+        if self.is_at_as_of() || !(self.eat("as") || self.is_at_identifier()) {
             return Ok(None);
         }
         Ok(Some(Alias { name: self.identifier()?, columns: self.column_names()? }))

@@ -1,11 +1,11 @@
-//! Whole statements: writes, and definitions of tables.
+//! Parses complete statements, including writes and table definitions.
 
 use super::expression::Level;
 use super::parser::Parser;
-use super::words::COMMANDS;
-use super::{Action, ColumnDefinition, Common, Conflict, Definition, Parsed, Term, Write};
+use super::keywords::COMMANDS;
+use super::{Action, ColumnDefinition, Cte, Conflict, Definition, Parsed, Term, Write};
 use crate::console::error::Result;
-use crate::console::sql::errors::{fail, refuse};
+use crate::console::sql::errors::{fail, unsupported};
 use crate::console::sql::sequence::Numbering;
 use std::sync::Arc;
 
@@ -18,9 +18,9 @@ impl Parser<'_> {
         if !self.eat("explain") {
             return Ok(false);
         }
-        let has_list = self.sees("(") && !matches!(self.peek(1), "select" | "with" | "table" | "values" | "(");
-        if has_list || self.sees("verbose") || COMMANDS.contains(&self.peek(0)) {
-            return refuse("EXPLAIN with options, or of anything but queries and writes");
+        let has_list = self.is_at("(") && !matches!(self.peek(1), "select" | "with" | "table" | "values" | "(");
+        if has_list || self.is_at("verbose") || COMMANDS.contains(&self.peek(0)) {
+            return unsupported("EXPLAIN with options, or of anything but queries and writes");
         }
         Ok(true)
     }
@@ -36,7 +36,7 @@ impl Parser<'_> {
         }
         if COMMANDS.contains(&self.peek(0)) {
             let object = if matches!(self.peek(0), "create" | "drop" | "alter") { self.peek(1) } else { "" };
-            return refuse(format!("{} {object}", self.peek(0)).trim_end().to_uppercase());
+            return unsupported(format!("{} {object}", self.peek(0)).trim_end().to_uppercase());
         }
         let with = self.with()?;
         if matches!(self.peek(0), "insert" | "update" | "delete" | "truncate") {
@@ -46,7 +46,7 @@ impl Parser<'_> {
         Ok(Parsed::Query { query, as_of: self.after("as of", Self::term)? })
     }
 
-    fn write(&mut self, with: Vec<Arc<Common>>) -> Result<Write> {
+    fn write(&mut self, with: Vec<Arc<Cte>>) -> Result<Write> {
         let verb = self.take();
         match verb.as_str() {
             "insert" => self.expect("into")?,
@@ -55,13 +55,13 @@ impl Parser<'_> {
         }
         self.eat("only");
         let table = self.name()?;
-        let may_omit_as = matches!(verb.as_str(), "update" | "delete") && !self.sees("set");
-        let is_named = self.eat("as") || (may_omit_as && self.sees_identifier());
+        let may_omit_as = matches!(verb.as_str(), "update" | "delete") && !self.is_at("set");
+        let is_named = self.eat("as") || (may_omit_as && self.is_at_identifier());
         let alias = if is_named { Some(self.identifier()?) } else { None };
         let action = match verb.as_str() {
             "insert" => self.insert()?,
-            "truncate" if self.sees(",") => return refuse("TRUNCATE of several tables"),
-            "truncate" if self.sees("restart identity") => return refuse("RESTART IDENTITY; call setval"),
+            "truncate" if self.is_at(",") => return unsupported("TRUNCATE of several tables"),
+            "truncate" if self.is_at("restart identity") => return unsupported("RESTART IDENTITY; call setval"),
             "truncate" => Action::Truncate,
             _ => Action::Change {
                 assignments: if verb == "update" { self.assignments()? } else { Vec::new() },
@@ -73,9 +73,9 @@ impl Parser<'_> {
     }
 
     fn insert(&mut self) -> Result<Action> {
-        let is_query = matches!(self.peek(1), "select" | "with" | "table" | "(") || self.sees("( values (");
+        let is_query = matches!(self.peek(1), "select" | "with" | "table" | "(") || self.is_at("( values (");
         let columns = if is_query { Vec::new() } else { self.column_names()? };
-        self.refuse_any(&["overriding user value"])?;
+        self.reject_clauses(&["overriding user value"])?;
         let is_overriding = self.eat("overriding system value");
         let rows = if self.eat("default values") { None } else { Some(Box::new(self.query()?)) };
         Ok(Action::Insert { columns, is_overriding, rows, conflict: self.after("on conflict", Self::conflict)? })
@@ -99,31 +99,31 @@ impl Parser<'_> {
     }
 
     fn assignment(&mut self) -> Result<Vec<(String, Term)>> {
-        let is_row = self.sees("(");
+        let is_row = self.is_at("(");
         let columns = if is_row { self.column_names()? } else { vec![self.identifier()?] };
-        if self.sees("[") {
-            return refuse("assignments to an element of an array");
+        if self.is_at("[") {
+            return unsupported("assignments to an element of an array");
         }
         self.expect("=")?;
         match self.term()? {
             term if !is_row => Ok(columns.into_iter().zip([term]).collect()),
             Term::Row(terms) if terms.len() == columns.len() => Ok(columns.into_iter().zip(terms).collect()),
-            Term::Subquery(_) => refuse("a subquery that sets several columns"),
+            Term::Subquery(_) => unsupported("a subquery that sets several columns"),
             _ => Err(self.error("number of columns does not match number of values")),
         }
     }
 
     fn create(&mut self) -> Result<Definition> {
         let (if_not_exists, table) = (self.eat("if not exists"), self.name()?);
-        if self.sees("as") {
-            return refuse("CREATE TABLE AS; create the table, then INSERT … SELECT");
+        if self.is_at("as") {
+            return unsupported("CREATE TABLE AS; create the table, then INSERT … SELECT");
         }
         let (mut columns, mut keys) = (Vec::new(), Vec::new());
         self.expect("(")?;
         loop {
             self.after("constraint", Self::identifier)?;
-            self.refuse_any(&CONSTRAINTS)?;
-            self.refuse_any(&["like"])?;
+            self.reject_clauses(&CONSTRAINTS)?;
+            self.reject_clauses(&["like"])?;
             if self.eat("primary key") {
                 keys.push(self.enclosed_list(Self::identifier)?);
             } else {
@@ -134,7 +134,7 @@ impl Parser<'_> {
             }
         }
         self.expect(")")?;
-        self.refuse_any(&["inherits", "partition by", "using", "with", "on commit", "tablespace"])?;
+        self.reject_clauses(&["inherits", "partition by", "using", "with", "on commit", "tablespace"])?;
         if keys.len() > 1 {
             return fail("42P16", format!("multiple primary keys for table \"{}\" are not allowed", table.last()));
         }
@@ -149,9 +149,9 @@ impl Parser<'_> {
         let mut column = ColumnDefinition { name, type_name, not_null: false, default: None, numbering };
         loop {
             self.after("constraint", Self::identifier)?;
-            self.refuse_any(&CONSTRAINTS)?;
-            self.refuse_any(&["collate", "deferrable"])?;
-            if (self.sees("generated") || self.sees("default"))
+            self.reject_clauses(&CONSTRAINTS)?;
+            self.reject_clauses(&["collate", "deferrable"])?;
+            if (self.is_at("generated") || self.is_at("default"))
                 && (column.default.is_some() || column.numbering.is_some())
             {
                 return Err(self.error(format!("multiple default values specified for column \"{}\"", column.name)));
@@ -178,8 +178,8 @@ impl Parser<'_> {
         } else {
             self.expect("by default").map(|()| Numbering::ByDefault)?
         };
-        if self.sees("as (") || self.sees("as identity (") {
-            return refuse("computed columns, and options of an identity column");
+        if self.is_at("as (") || self.is_at("as identity (") {
+            return unsupported("computed columns, and options of an identity column");
         }
         self.expect("as identity").map(|()| numbering)
     }

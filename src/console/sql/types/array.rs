@@ -1,11 +1,11 @@
-//! Arrays of one dimension. They travel in their text form, and are taken apart where something looks into them.
+//! One-dimensional arrays. They are passed around in text format, and parsed only when their elements are accessed.
 
 use super::text_form::{print, read};
 use super::{INT2VECTOR, OIDVECTOR, TEXT, Type, Value};
 use crate::console::error::{Result, SqlError};
-use crate::console::sql::errors::{excerpt, refuse};
+use crate::console::sql::errors::{excerpt, unsupported};
 use crate::limits::{ARRAY_ELEMENTS_MAX, SQL_VALUE_BYTES_MAX};
-use crate::pg_text::Misfit;
+use crate::pg_text::ParseError;
 use crate::pg_text::array::{self, TextArray};
 
 /// `box[]`, whose elements are separated by semicolons.
@@ -19,7 +19,7 @@ pub struct Array {
 }
 
 impl Array {
-    pub fn of(element: Type, values: Vec<Value>) -> Self {
+    pub fn new(element: Type, values: Vec<Value>) -> Self {
         Self { element, lower: 1, values }
     }
 
@@ -30,13 +30,13 @@ impl Array {
     pub fn parse(ty: Type, text: &str, parse: &dyn Fn(Type, &str) -> Result<Value>) -> Result<Self> {
         let (lower, texts) = match ty {
             INT2VECTOR | OIDVECTOR => (0, text.split_ascii_whitespace().map(|it| Some(it.to_owned())).collect()),
-            BOXES => return refuse("looking into an array of boxes"),
+            BOXES => return unsupported("looking into an array of boxes"),
             _ => split(text)?,
         };
-        Self::of_texts(ty, lower, &texts, parse)
+        Self::from_texts(ty, lower, &texts, parse)
     }
 
-    fn of_texts(
+    fn from_texts(
         ty: Type,
         lower: i64,
         texts: &[Option<String>],
@@ -47,7 +47,7 @@ impl Array {
         Self::collect(element, lower, &mut values)
     }
 
-    /// Of elements that may be far larger than what they are made from: `1e100000`.
+    /// Collects elements up to the size limit. An element can be far larger than its input text, as with `1e100000`.
     pub fn collect(element: Type, lower: i64, values: &mut dyn Iterator<Item = Result<Value>>) -> Result<Self> {
         let (mut array, mut bytes) = (Self { element, lower, values: Vec::new() }, 0);
         for value in values {
@@ -73,12 +73,12 @@ impl Array {
     }
 }
 
-/// An array of any dimensions as it is printed. Only those of one can be looked into.
+/// Returns the canonical text of an array with any number of dimensions. Elements can be accessed only in one-dimensional arrays.
 pub fn canonical(ty: Type, text: &str, parse: &dyn Fn(Type, &str) -> Result<Value>) -> Result<Value> {
-    let several =
-        TextArray::read(text, ARRAY_ELEMENTS_MAX).ok().filter(|array| array.dimensions.len() > 1 && ty != BOXES);
-    let Some(TextArray { dimensions, elements }) = several else { return Ok(Array::parse(ty, text, parse)?.into()) };
-    let Array { element, values, .. } = Array::of_texts(ty, 1, &elements, parse)?;
+    let multidimensional =
+        TextArray::parse(text, ARRAY_ELEMENTS_MAX).ok().filter(|array| array.dimensions.len() > 1 && ty != BOXES);
+    let Some(TextArray { dimensions, elements }) = multidimensional else { return Ok(Array::parse(ty, text, parse)?.into()) };
+    let Array { element, values, .. } = Array::from_texts(ty, 1, &elements, parse)?;
     let elements = values.iter().map(|value| (!value.is_null()).then(|| print(element, value).into_owned())).collect();
     Ok(TextArray { dimensions, elements }.print().into())
 }
@@ -103,13 +103,13 @@ pub fn too_large() -> SqlError {
 }
 
 fn split(text: &str) -> Result<(i64, Vec<Option<String>>)> {
-    let array = TextArray::read(text, ARRAY_ELEMENTS_MAX).map_err(|misfit| match misfit {
-        Misfit::Length => too_large(),
+    let array = TextArray::parse(text, ARRAY_ELEMENTS_MAX).map_err(|error| match error {
+        ParseError::Length => too_large(),
         _ => SqlError::new("22P02", format!("malformed array literal: \"{}\"", excerpt(text))),
     })?;
     match array.dimensions[..] {
         [] => Ok((1, array.elements)),
         [(_, lower)] => Ok((lower.into(), array.elements)),
-        _ => refuse("arrays of several dimensions, but for storing and showing them"),
+        _ => unsupported("arrays of several dimensions, but for storing and showing them"),
     }
 }

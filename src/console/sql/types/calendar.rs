@@ -1,4 +1,4 @@
-//! Dates and times by their types, with SQL's errors.
+//! Parses, prints and range-checks dates and times by their SQL type, with SQL errors.
 
 use super::zone::Zone;
 use super::{DATE, TIME, TIMESTAMPTZ, Type};
@@ -7,7 +7,7 @@ use crate::console::sql::errors::{bad_input, excerpt};
 pub use crate::pg_text::calendar::{
     DAY, HOUR, MINUTE, SECOND, UNIX_EPOCH, civil, days, days_in_month, is_infinite, weekday,
 };
-use crate::pg_text::{Misfit, calendar};
+use crate::pg_text::{ParseError, calendar};
 
 pub fn overflow(what: &str) -> SqlError {
     SqlError::new("22008", format!("{what} out of range"))
@@ -21,11 +21,11 @@ pub fn timestamp(days: i64, micros: i64) -> Result<i64> {
     calendar::checked_timestamp(days, micros).ok_or_else(|| overflow("timestamp"))
 }
 
-pub fn print(ty: Type, moment: i64) -> String {
+pub fn print(ty: Type, time: i64) -> String {
     match ty {
-        TIME => calendar::print_clock(moment.unsigned_abs()),
-        DATE => calendar::print_date(moment),
-        _ => calendar::print_timestamp(moment, (ty == TIMESTAMPTZ).then_some(0)),
+        TIME => calendar::print_time_of_day(time.unsigned_abs()),
+        DATE => calendar::print_date(time),
+        _ => calendar::print_timestamp(time, (ty == TIMESTAMPTZ).then_some(0)),
     }
 }
 
@@ -34,16 +34,16 @@ pub fn parse(ty: Type, text: &str) -> Result<i64> {
 }
 
 pub fn parse_in(zone: Zone, ty: Type, text: &str) -> Result<i64> {
-    let error = |misfit| match misfit {
-        Misfit::Range => SqlError::new("22008", format!("date/time field value out of range: \"{}\"", excerpt(text))),
+    let error = |cause| match cause {
+        ParseError::Range => SqlError::new("22008", format!("date/time field value out of range: \"{}\"", excerpt(text))),
         _ => bad_input("22007", ty, text).with_hint("The console reads the ISO form: 2026-12-23 08:40:11.5+01:00."),
     };
     match ty {
         DATE => calendar::date(text).map_err(error),
         TIME => Ok(calendar::time(text).map_err(error)?.0),
         _ => match calendar::timestamp(text, ty == TIMESTAMPTZ).map_err(error)? {
-            (moment, true) => Ok(moment),
-            (local, false) => zone.for_type(ty).moment(local),
+            (utc, true) => Ok(utc),
+            (local, false) => zone.for_type(ty).to_utc(local),
         },
     }
 }

@@ -1,19 +1,19 @@
-//! Which type becomes which, and how.
+//! Casts: which conversions between types are allowed, and how they are performed.
 
 use super::array::Array;
 use super::calendar::{self, DAY, is_infinite};
 use super::interval::Interval;
 use super::numeric::Numeric;
-use super::text_form::{fitted, parse};
+use super::text_form::{checked_integer, parse};
 use super::zone::Zone;
 use super::{
     BOOL, BPCHAR, CHAR, DATE, FLOAT4, FLOAT8, INET, INT2, INT4, INT8, INTERVAL, JSON, JSONB, NAME, NUMERIC, OID,
     REGCLASS, TEXT, TIME, TIMESTAMP, TIMESTAMPTZ, Type, UNKNOWN, VARCHAR, Value,
 };
 use crate::console::error::Result;
-use crate::console::sql::errors::{fail, refuse};
+use crate::console::sql::errors::{fail, unsupported};
 
-/// Where a cast is made; each allows those before it.
+/// The context of a cast. Each context also allows the casts of those before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Coercion {
     Implicit,
@@ -53,15 +53,15 @@ pub fn is_implicit(from: Type, to: Type) -> bool {
     coercion(from, to) == Some(Coercion::Implicit)
 }
 
-/// Whether every value stays as it is held.
-pub fn is_free(from: Type, to: Type) -> bool {
+/// Returns whether the cast leaves every value's representation unchanged.
+pub fn is_binary_coercible(from: Type, to: Type) -> bool {
     from == to
         || matches!((from, to), (INT2, INT4 | INT8) | (INT4, INT8) | (FLOAT4, FLOAT8))
         || matches!((from, to), (TEXT | VARCHAR | NAME | CHAR, TEXT | VARCHAR | BPCHAR))
         || (from.is_reference() && to == OID)
 }
 
-/// The type that holds the values of all these, as for the branches of `CASE`; else two that do not match.
+/// Returns the type that can represent all these types, as for the branches of `CASE`, or else two types that do not match.
 pub fn common(types: impl IntoIterator<Item = Type>) -> Result<Type, [Type; 2]> {
     let mut known = types.into_iter().filter(|ty| *ty != UNKNOWN);
     let first = known.next().unwrap_or(TEXT);
@@ -72,16 +72,16 @@ pub fn common(types: impl IntoIterator<Item = Type>) -> Result<Type, [Type; 2]> 
     })
 }
 
-/// For the pairs that [`coercion`] allows, but for those that need the catalogue.
+/// Casts a value between types that [`coercion`] allows, except for casts that need the catalog.
 pub fn cast(value: &Value, from: Type, to: Type, zone: Zone) -> Result<Value> {
     match value {
-        _ if value.is_null() || is_free(from, to) => Ok(value.clone()),
+        _ if value.is_null() || is_binary_coercible(from, to) => Ok(value.clone()),
         Value::Bool(_) if to == NAME => Ok(zone.print(from, value)?.into_owned().into()),
         _ if to.is_string() => parse(to, &as_string(&zone.print(from, value)?, from)),
         Value::Text(text) if from == JSONB && to != JSON => from_jsonb(text, to),
         Value::Text(text) => match (from.element(), to.element()) {
             (Some(old), Some(new)) if old.is_reference() || new.is_reference() => {
-                refuse(format_args!("{from} as {to}"))
+                unsupported(format_args!("{from} as {to}"))
             }
             (Some(old), Some(new)) => {
                 let array = Array::read(from, text)?;
@@ -90,13 +90,13 @@ pub fn cast(value: &Value, from: Type, to: Type, zone: Zone) -> Result<Value> {
             }
             _ => zone.parse(to, text),
         },
-        Value::Int(moment) if from.category() == 'D' => {
-            let local = from_moment(zone.for_type(from).local(*moment), from, to)?;
-            if to == TIMESTAMPTZ { zone.moment(local.int()).map(Value::Int) } else { Ok(local) }
+        Value::Int(time) if from.category() == 'D' => {
+            let local = from_datetime(zone.for_type(from).to_local(*time), from, to)?;
+            if to == TIMESTAMPTZ { zone.to_utc(local.int()).map(Value::Int) } else { Ok(local) }
         }
         Value::Int(number) => from_integer(*number, from, to),
         Value::Float(number) => from_float(*number, from, to),
-        Value::Numeric(number) if to.is_integer() => fitted(to, number.to_integer()?).map(Value::Int),
+        Value::Numeric(number) if to.is_integer() => checked_integer(to, number.to_integer()?).map(Value::Int),
         Value::Numeric(number) => parse(to, &number.to_string()),
         Value::Interval(interval) => Ok(interval.micros.rem_euclid(DAY).into()),
         Value::Bool(_) | Value::Null => Ok(i64::from(value.is_true()).into()),
@@ -122,28 +122,28 @@ fn from_jsonb(text: &str, to: Type) -> Result<Value> {
     }
 }
 
-fn from_moment(moment: i64, from: Type, to: Type) -> Result<Value> {
+fn from_datetime(time: i64, from: Type, to: Type) -> Result<Value> {
     Ok(match (from, to) {
-        (_, TIME) if is_infinite(moment) => Value::Null,
-        _ if is_infinite(moment) => moment.into(),
-        (DATE, _) => calendar::timestamp(moment, 0)?.into(),
-        (_, DATE) => moment.div_euclid(DAY).into(),
-        (_, TIME) => moment.rem_euclid(DAY).into(),
-        (_, INTERVAL) => Interval { micros: moment, ..Interval::default() }.into(),
-        _ => moment.into(),
+        (_, TIME) if is_infinite(time) => Value::Null,
+        _ if is_infinite(time) => time.into(),
+        (DATE, _) => calendar::timestamp(time, 0)?.into(),
+        (_, DATE) => time.div_euclid(DAY).into(),
+        (_, TIME) => time.rem_euclid(DAY).into(),
+        (_, INTERVAL) => Interval { micros: time, ..Interval::default() }.into(),
+        _ => time.into(),
     })
 }
 
 fn from_integer(number: i64, from: Type, to: Type) -> Result<Value> {
     Ok(match to {
         BOOL => (number != 0).into(),
-        NUMERIC => Numeric::whole(number).into(),
+        NUMERIC => Numeric::integer(number).into(),
         FLOAT4 => f64::from(number as f32).into(),
         FLOAT8 => (number as f64).into(),
-        // Between `oid` and `int4` the bits are kept.
+        // Casts between `oid` and `int4` preserve the bits.
         INT4 if !from.is_integer() => i64::from(number as i32).into(),
         _ if !to.is_integer() && from != INT8 => i64::from(number as u32).into(),
-        _ => fitted(to, Some(number))?.into(),
+        _ => checked_integer(to, Some(number))?.into(),
     })
 }
 
@@ -155,13 +155,13 @@ fn from_float(number: f64, from: Type, to: Type) -> Result<Value> {
             Ok(Numeric::parse(&format!("{number:.decimals$e}"))?.trimmed()?.into())
         }
         _ => {
-            let whole = (!number.is_nan()).then(|| number.round_ties_even() as i128);
-            fitted(to, whole.and_then(|whole| whole.try_into().ok())).map(Value::Int)
+            let rounded = (!number.is_nan()).then(|| number.round_ties_even() as i128);
+            checked_integer(to, rounded.and_then(|whole| whole.try_into().ok())).map(Value::Int)
         }
     }
 }
 
-/// A result in the precision of its type. It is an error where it has become infinite or zero only for lack of range.
+/// Rounds a result to its type's precision. Fails if it has become infinite or zero only through overflow or underflow.
 pub fn checked_float(ty: Type, number: f64, is_finite: bool, is_not_zero: bool) -> Result<Value> {
     match if ty == FLOAT4 { f64::from(number as f32) } else { number } {
         number if number.is_infinite() && is_finite => fail("22003", "value out of range: overflow"),

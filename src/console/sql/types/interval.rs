@@ -1,9 +1,9 @@
-//! Computing with intervals.
+//! Interval arithmetic.
 
 use super::calendar::{self, DAY, overflow};
 use crate::console::error::Result;
 use crate::console::sql::errors::bad_input;
-use crate::pg_text::Misfit;
+use crate::pg_text::ParseError;
 pub use crate::pg_text::interval::{Interval, micros_of, unit};
 
 impl Interval {
@@ -15,7 +15,7 @@ impl Interval {
         [self.months.into(), self.days.into(), self.micros.into()]
     }
 
-    /// What it is compared by.
+    /// Returns the length in microseconds, with 30-day months, by which intervals are compared.
     pub(crate) fn length(self) -> i128 {
         let [months, days, micros] = self.parts();
         (months * 30 + days) * i128::from(DAY) + micros
@@ -31,7 +31,7 @@ impl Interval {
         Self::new(-months, -days, -micros)
     }
 
-    /// Each part multiplied or divided; what is left of a month goes to the days, and of a day to the time.
+    /// Multiplies or divides each part. Fractional months carry into days, and fractional days into the time.
     pub(crate) fn scaled(self, scale: impl Fn(f64) -> f64) -> Result<Self> {
         let to_micros = |number: f64| (number * 1e6).round_ties_even() / 1e6;
         let (months, days) = (scale(self.months.into()), scale(self.days.into()));
@@ -45,21 +45,21 @@ impl Interval {
         Self::new(months as i128, (days.trunc() + carried + more_days.trunc()) as i128, micros as i128)
     }
 
-    /// A timestamp this much later.
-    pub(crate) fn after(self, moment: i64) -> Result<i64> {
-        if calendar::is_infinite(moment) {
-            return Ok(moment);
+    /// Adds this interval to a timestamp.
+    pub(crate) fn add_to(self, time: i64) -> Result<i64> {
+        if calendar::is_infinite(time) {
+            return Ok(time);
         }
-        let (year, month, day) = calendar::civil(moment.div_euclid(DAY));
+        let (year, month, day) = calendar::civil(time.div_euclid(DAY));
         let months = year * 12 + month - 1 + i64::from(self.months);
         let (year, month) = (months.div_euclid(12), months.rem_euclid(12) + 1);
         let day = calendar::days(year, month, day.min(calendar::days_in_month(year, month))) + i64::from(self.days);
-        calendar::timestamp(day + self.micros / DAY, moment.rem_euclid(DAY) + self.micros % DAY)
+        calendar::timestamp(day + self.micros / DAY, time.rem_euclid(DAY) + self.micros % DAY)
     }
 
     pub(crate) fn parse(text: &str) -> Result<Self> {
-        Self::read(text).map_err(|misfit| match misfit {
-            Misfit::Range => overflow("interval"),
+        Self::read(text).map_err(|error| match error {
+            ParseError::Range => overflow("interval"),
             _ => bad_input("22007", "interval", text)
                 .with_hint("The console reads this form: 1 year 2 months 3 days 04:05:06."),
         })

@@ -1,31 +1,31 @@
-//! `json` and `jsonb`. They travel in their text form, whose parts are text forms again.
+//! `json` and `jsonb`. They are passed around in text format, and the parts of a document are text as well.
 
 use super::array::Array;
 use super::numeric::overflow;
 use super::zone::Zone;
 use super::{BOOL, FOREIGN, JSON, JSONB, RECORD, TIMESTAMP, TIMESTAMPTZ, Type, Value};
 use crate::console::error::{Result, SqlError};
-use crate::console::sql::errors::{bad_input, refuse};
+use crate::console::sql::errors::{bad_input, unsupported};
 use crate::limits::SQL_VALUE_BYTES_MAX;
 pub use crate::pg_text::json::{Json, string};
-use crate::pg_text::{Misfit, json};
+use crate::pg_text::{ParseError, json};
 
 pub fn open(text: &str) -> Result<Json<'_>> {
-    Json::read(text).map_err(|error| SqlError { detail: Some(error.to_string()), ..bad_input("22P02", JSON, text) })
+    Json::parse(text).map_err(|error| SqlError { detail: Some(error.to_string()), ..bad_input("22P02", JSON, text) })
 }
 
-/// See [`json::canonical`].
+/// Calls [`json::canonical`] with the engine's size limit, and converts its errors.
 pub fn canonical(text: &str, trims: bool) -> Result<String> {
-    json::canonical(text, trims, SQL_VALUE_BYTES_MAX).map_err(|misfit| match misfit {
-        Misfit::Syntax => open(text).err().unwrap_or_else(|| bad_input("22P02", JSON, text)),
-        Misfit::Range => overflow(),
-        Misfit::Length => SqlError::new("54000", "the JSON document is too large, or nested too deeply"),
-        Misfit::ZeroByte => SqlError::new("22P05", "unsupported Unicode escape sequence"),
+    json::canonical(text, trims, SQL_VALUE_BYTES_MAX).map_err(|error| match error {
+        ParseError::Syntax => open(text).err().unwrap_or_else(|| bad_input("22P02", JSON, text)),
+        ParseError::Range => overflow(),
+        ParseError::Length => SqlError::new("54000", "the JSON document is too large, or nested too deeply"),
+        ParseError::ZeroByte => SqlError::new("22P05", "unsupported Unicode escape sequence"),
     })
 }
 
-/// As `to_json` has a value.
-pub fn of(ty: Type, value: &Value, zone: Zone) -> Result<String> {
+/// Converts a value to JSON as `to_json` does.
+pub fn from_value(ty: Type, value: &Value, zone: Zone) -> Result<String> {
     if value.is_null() {
         return Ok("null".into());
     }
@@ -34,17 +34,17 @@ pub fn of(ty: Type, value: &Value, zone: Zone) -> Result<String> {
         JSON | JSONB => text.into_owned(),
         BOOL => value.is_true().to_string(),
         TIMESTAMP | TIMESTAMPTZ => {
-            let (moment, era) = text.strip_suffix(" BC").map_or((&*text, ""), |moment| (moment, " BC"));
-            let lacks_minutes = ty == TIMESTAMPTZ && matches!(moment.bytes().nth_back(2), Some(b'+' | b'-'));
-            string(&format!("{}{}{era}", moment.replacen(' ', "T", 1), if lacks_minutes { ":00" } else { "" }))
+            let (time, era) = text.strip_suffix(" BC").map_or((&*text, ""), |moment| (moment, " BC"));
+            let lacks_minutes = ty == TIMESTAMPTZ && matches!(time.bytes().nth_back(2), Some(b'+' | b'-'));
+            string(&format!("{}{}{era}", time.replacen(' ', "T", 1), if lacks_minutes { ":00" } else { "" }))
         }
-        _ if matches!(ty, FOREIGN | RECORD) || ty.is_reference() => return refuse(format_args!("{ty} values in JSON")),
+        _ if matches!(ty, FOREIGN | RECORD) || ty.is_reference() => return unsupported(format_args!("{ty} values in JSON")),
         _ if ty.category() == 'N' && ty != super::OID && text.ends_with(|last: char| last.is_ascii_digit()) => {
             text.into_owned()
         }
         _ if ty.element().is_some() => {
             let array = Array::read(ty, &text)?;
-            let elements = array.values.iter().map(|value| of(array.element, value, zone));
+            let elements = array.values.iter().map(|value| from_value(array.element, value, zone));
             format!("[{}]", elements.collect::<Result<Vec<_>>>()?.join(","))
         }
         _ => string(&text),

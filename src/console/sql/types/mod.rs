@@ -1,4 +1,4 @@
-//! PostgreSQL's types: their values, text forms, order and casts.
+//! PostgreSQL's types: their values, text formats, ordering and casts.
 
 pub mod array;
 pub mod calendar;
@@ -17,7 +17,7 @@ use std::sync::LazyLock;
 use tokio_postgres::types::{Kind, Type as Builtin};
 pub use value::Value;
 
-/// A type, by PostgreSQL's number of it.
+/// A type, identified by its PostgreSQL OID.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Type(pub u32);
 
@@ -36,7 +36,7 @@ pub const OIDVECTOR: Type = Type(30);
 pub const JSON: Type = Type(114);
 pub const FLOAT4: Type = Type(700);
 pub const FLOAT8: Type = Type(701);
-/// Of a constant in quotes or a parameter, until its place gives it a type.
+/// The type of a string literal or a parameter, until its context determines the type.
 pub const UNKNOWN: Type = Type(705);
 pub const INET: Type = Type(869);
 pub const BPCHAR: Type = Type(1042);
@@ -58,44 +58,44 @@ pub const UUID: Type = Type(2950);
 pub const JSONB: Type = Type(3802);
 pub const REGNAMESPACE: Type = Type(4089);
 pub const REGROLE: Type = Type(4096);
-/// Any type that a source has defined itself. Clients are told `text`.
+/// Any user-defined type of a source. It is reported to clients as `text`.
 pub const FOREIGN: Type = Type(0);
 
-/// Above the numbers of all types that PostgreSQL brings.
+/// Greater than the OIDs of all built-in types.
 const BUILTIN_END: u32 = 7_000;
 
-struct Known {
+struct BuiltinTypes {
     all: Vec<Builtin>,
     by_name: FxHashMap<String, Type>,
 }
 
-static KNOWN: LazyLock<Known> = LazyLock::new(|| {
+static BUILTIN_TYPES: LazyLock<BuiltinTypes> = LazyLock::new(|| {
     let all: Vec<_> = (0..BUILTIN_END).filter_map(Builtin::from_oid).collect();
-    Known { by_name: all.iter().map(|it| (it.name().to_owned(), Type(it.oid()))).collect(), all }
+    BuiltinTypes { by_name: all.iter().map(|it| (it.name().to_owned(), Type(it.oid()))).collect(), all }
 });
 
-/// How the values of a type are held in a column of Arrow's.
+/// How the values of a type are stored in an Arrow column.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Storage {
     Bool,
     Int,
     Float,
-    /// As PostgreSQL prints them. So `numeric` keeps every digit and each value's own scale.
+    /// In PostgreSQL's text format, so `numeric` keeps every digit and each value's scale.
     Text,
 }
 
 impl Type {
     pub fn named(name: &str) -> Option<Self> {
-        KNOWN.by_name.get(name).copied()
+        BUILTIN_TYPES.by_name.get(name).copied()
     }
 
     pub fn all() -> impl Iterator<Item = Self> {
-        KNOWN.all.iter().map(|it| Self(it.oid()))
+        BUILTIN_TYPES.all.iter().map(|it| Self(it.oid()))
     }
 
     pub fn name(self) -> &'static str {
-        let found = KNOWN.all.binary_search_by_key(&self.0, Builtin::oid);
-        found.map_or("user-defined", |index| KNOWN.all[index].name())
+        let found = BUILTIN_TYPES.all.binary_search_by_key(&self.0, Builtin::oid);
+        found.map_or("user-defined", |index| BUILTIN_TYPES.all[index].name())
     }
 
     pub fn element(self) -> Option<Self> {
@@ -109,7 +109,7 @@ impl Type {
         Self::named(&format!("_{}", self.name()))
     }
 
-    pub fn for_clients(self) -> u32 {
+    pub fn client_oid(self) -> u32 {
         if matches!(self, FOREIGN | UNKNOWN) { TEXT.0 } else { self.0 }
     }
 
@@ -121,7 +121,7 @@ impl Type {
         matches!(self, TEXT | VARCHAR | BPCHAR | NAME)
     }
 
-    /// A number of the catalogue that is read and printed as a name.
+    /// Returns whether this is an OID alias type such as `regclass`, which is parsed and printed as a name.
     pub fn is_reference(self) -> bool {
         matches!(self, REGPROC | REGCLASS | REGTYPE | REGNAMESPACE | REGROLE)
     }
@@ -156,7 +156,7 @@ impl Type {
         }
     }
 
-    /// Whether others of its category are cast to it in case of doubt.
+    /// Returns whether this is the preferred type of its category, to which others are cast if a call is ambiguous.
     pub fn is_preferred(self) -> bool {
         matches!(self, BOOL | TEXT | OID | FLOAT8 | TIMESTAMPTZ | INTERVAL)
     }
@@ -177,6 +177,6 @@ impl Type {
 
 impl std::fmt::Display for Type {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.write_str(&modifier::spelled(*self, -1))
+        out.write_str(&modifier::format_type(*self, -1))
     }
 }

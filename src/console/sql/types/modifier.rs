@@ -1,4 +1,4 @@
-//! What stands in parentheses behind a type's name, as the one number that PostgreSQL makes of it; -1 is none.
+//! Type modifiers: the values in parentheses after a type's name, packed into one number as PostgreSQL does. -1 means none.
 
 use super::array::Array;
 use super::calendar::is_infinite;
@@ -8,10 +8,10 @@ use super::{
     VARCHAR, Value,
 };
 use crate::console::error::{Result, SqlError};
-use crate::console::sql::errors::{fail, refuse};
+use crate::console::sql::errors::{fail, unsupported};
 use crate::console::sql::syntax::{TypeName, parse_type};
 
-/// PostgreSQL's bound on the length of `varchar` and `char`.
+/// PostgreSQL's limit on the length of `varchar` and `char`.
 const LENGTH_MAX: i32 = 10_485_760;
 
 pub fn resolve(name: &TypeName) -> Result<(Type, i32)> {
@@ -24,15 +24,15 @@ pub fn resolve(name: &TypeName) -> Result<(Type, i32)> {
         (NUMERIC, [precision @ 1..=1_000, scale @ -1_000..=1_000]) => (precision << 16 | scale & 0x7ff) + 4,
         (TIME | TIMESTAMP | TIMESTAMPTZ, [digits @ (0..)]) => *digits.min(&6),
         (VARCHAR | BPCHAR | NUMERIC, _) => return fail("22023", format!("invalid modifier for type {ty}")),
-        _ => return refuse(format_args!("a modifier for type {ty}")),
+        _ => return unsupported(format_args!("a modifier for type {ty}")),
     };
     Ok((if name.is_array { ty.array().ok_or_else(unknown)? } else { ty }, modifier))
 }
 
-/// The type of a table's column: `int8`, `_text`, `numeric(12,2)`.
-pub fn of_column(type_name: &str) -> (Type, i32) {
+/// Parses the type of a table's column: `int8`, `_text`, `numeric(12,2)`.
+pub fn parse_column_type(type_name: &str) -> (Type, i32) {
     if !type_name.contains('(') {
-        // Those whose values are names mean nothing outside of their server.
+        // OID alias types such as `regclass` have no meaning outside their own server.
         return (
             Type::named(type_name).filter(|ty| !ty.element().unwrap_or(*ty).is_reference()).unwrap_or(FOREIGN),
             -1,
@@ -47,7 +47,7 @@ pub fn precision_and_scale(modifier: i32) -> (i32, i32) {
     ((modifier - 4) >> 16, (((modifier - 4) & 0x7ff) ^ 1_024) - 1_024)
 }
 
-/// With its parentheses.
+/// Formats a type modifier, including its parentheses.
 pub fn printed(ty: Type, modifier: i32) -> String {
     match ty.element().unwrap_or(ty) {
         NUMERIC if modifier >= 4 => {
@@ -60,10 +60,10 @@ pub fn printed(ty: Type, modifier: i32) -> String {
     }
 }
 
-/// As `format_type` has it.
-pub fn spelled(ty: Type, modifier: i32) -> String {
+/// Formats a type as `format_type` does.
+pub fn format_type(ty: Type, modifier: i32) -> String {
     if let Some(element) = ty.element().filter(|_| ty.name().starts_with('_')) {
-        return spelled(element, modifier) + "[]";
+        return format_type(element, modifier) + "[]";
     }
     let (name, zone) = match ty {
         BOOL => ("boolean", ""),
@@ -84,7 +84,7 @@ pub fn spelled(ty: Type, modifier: i32) -> String {
     format!("{name}{}{zone}", printed(ty, modifier))
 }
 
-/// Rounds, cuts or pads a value. Only an explicit cast cuts off more than spaces.
+/// Rounds, truncates or pads a value. Only an explicit cast truncates anything but spaces.
 pub fn apply(ty: Type, modifier: i32, value: Value, is_explicit: bool) -> Result<Value> {
     match (&value, ty.element()) {
         _ if modifier < 0 => Ok(value),
@@ -105,19 +105,19 @@ pub fn apply(ty: Type, modifier: i32, value: Value, is_explicit: bool) -> Result
 
 fn fit_text(ty: Type, modifier: i32, text: &str, is_explicit: bool) -> Result<Value> {
     let length = (modifier - 4) as usize;
-    let (kept, rest) = text.split_at(text.char_indices().nth(length).map_or(text.len(), |(at, _)| at));
+    let (prefix, rest) = text.split_at(text.char_indices().nth(length).map_or(text.len(), |(offset, _)| offset));
     if !is_explicit && rest.bytes().any(|byte| byte != b' ') {
-        return fail("22001", format!("value too long for type {}", spelled(ty, modifier)));
+        return fail("22001", format!("value too long for type {}", format_type(ty, modifier)));
     }
-    let padding = if ty == BPCHAR { length - kept.chars().count() } else { 0 };
-    Ok((kept.to_owned() + &" ".repeat(padding)).into())
+    let padding = if ty == BPCHAR { length - prefix.chars().count() } else { 0 };
+    Ok((prefix.to_owned() + &" ".repeat(padding)).into())
 }
 
 fn fit_numeric(modifier: i32, number: &Numeric) -> Result<Value> {
     let (precision, scale) = precision_and_scale(modifier);
     let rounded = number.rounded(scale.into(), Rounding::HalfAway)?;
     if matches!(rounded, Numeric::Infinity | Numeric::NegativeInfinity)
-        || rounded.whole_digits() > i64::from(precision - scale)
+        || rounded.integer_digits() > i64::from(precision - scale)
     {
         let detail = format!(
             "A field with precision {precision}, scale {scale} must round to an absolute value less than 10^{}.",

@@ -1,18 +1,18 @@
-//! `numeric`: any number of digits, each value with a scale of its own, and PostgreSQL's rules for the scale of a result.
+//! `numeric`: arbitrary precision, a separate scale for each value, and PostgreSQL's rules for the scale of a result.
 
 use crate::console::error::{Result, SqlError};
 use crate::console::sql::errors::{bad_input, division_by_zero, fail};
-use crate::pg_text::decimal::{Decimal, SCALE_MAX, WHOLE_DIGITS_MAX, special};
+use crate::pg_text::decimal::{Decimal, SCALE_MAX, INTEGER_DIGITS_MAX, special};
 use num_bigint::{BigInt, Sign};
 use std::cmp::Ordering;
 
-/// PostgreSQL's bound for the digits behind the point in a quotient.
+/// PostgreSQL's limit on the scale of a quotient.
 const QUOTIENT_SCALE_MAX: i64 = 1_000;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Numeric {
     NegativeInfinity,
-    /// All digits, and how many of them stand behind the point.
+    /// The unscaled digits, and the scale: how many of them are after the decimal point.
     Finite(BigInt, u32),
     Infinity,
     NaN,
@@ -37,7 +37,7 @@ fn shifted(digits: &BigInt, places: u32) -> BigInt {
 }
 
 fn quotient(dividend: &BigInt, divisor: &BigInt, rounding: Rounding) -> BigInt {
-    let (whole, rest) = (dividend / divisor, dividend % divisor);
+    let (truncated, rest) = (dividend / divisor, dividend % divisor);
     let sign = rest.sign() * divisor.sign();
     let is_away = match rounding {
         Rounding::HalfAway => rest.magnitude() * 2_u32 >= *divisor.magnitude(),
@@ -45,10 +45,10 @@ fn quotient(dividend: &BigInt, divisor: &BigInt, rounding: Rounding) -> BigInt {
         Rounding::Down => sign == Sign::Minus,
         Rounding::Up => sign == Sign::Plus,
     };
-    if is_away { whole + if sign == Sign::Minus { -1 } else { 1 } } else { whole }
+    if is_away { truncated + if sign == Sign::Minus { -1 } else { 1 } } else { truncated }
 }
 
-/// The place and the value of the first digit in base 10,000, which PostgreSQL counts in.
+/// Returns the weight and value of the first digit in base 10,000, which PostgreSQL uses internally.
 fn leading(digits: &BigInt, scale: u32) -> (i64, u32) {
     if digits.sign() == Sign::NoSign {
         return (0, 0);
@@ -64,17 +64,17 @@ impl Numeric {
         Finite(digits.into(), scale)
     }
 
-    pub fn whole(number: impl Into<i128>) -> Self {
+    pub fn integer(number: impl Into<i128>) -> Self {
         Self::scaled(number.into(), 0)
     }
 
     pub fn parse(text: &str) -> Result<Self> {
-        Self::short(text).map_or_else(|| Self::parse_any(text), |(digits, scale)| Ok(Finite(digits.into(), scale)))
+        Self::parse_short(text).map_or_else(|| Self::parse_any(text), |(digits, scale)| Ok(Finite(digits.into(), scale)))
     }
 
-    /// The digits and the scale of a number of up to 18 digits, as nearly all stored values are.
+    /// Fast path: parses the digits and scale of a number with up to 18 digits, which covers nearly all stored values.
     #[inline]
-    pub fn short(text: &str) -> Option<(i64, u32)> {
+    pub fn parse_short(text: &str) -> Option<(i64, u32)> {
         let unsigned = text.strip_prefix('-').unwrap_or(text);
         let (mut digits, mut scale) = (0_i64, None);
         for (index, byte) in unsigned.bytes().enumerate() {
@@ -97,7 +97,7 @@ impl Numeric {
         }
         let Decimal { is_negative, digits, point, scale } =
             Decimal::parse(text.trim_ascii()).map_err(|_| bad_input("22P02", "numeric", text))?;
-        if scale > SCALE_MAX || point > WHOLE_DIGITS_MAX {
+        if scale > SCALE_MAX || point > INTEGER_DIGITS_MAX {
             return Err(overflow());
         }
         let zeros = (point + scale - digits.len() as i64) as u32;
@@ -106,13 +106,13 @@ impl Numeric {
     }
 
     fn checked(self) -> Result<Self> {
-        // Three bits are less than a digit: only huge numbers are counted exactly.
-        let may_overflow = matches!(&self, Finite(digits, _) if digits.bits() > 3 * WHOLE_DIGITS_MAX as u64);
-        if may_overflow && self.whole_digits() > WHOLE_DIGITS_MAX { Err(overflow()) } else { Ok(self) }
+        // A decimal digit takes more than three bits, so only huge numbers need an exact count.
+        let may_overflow = matches!(&self, Finite(digits, _) if digits.bits() > 3 * INTEGER_DIGITS_MAX as u64);
+        if may_overflow && self.integer_digits() > INTEGER_DIGITS_MAX { Err(overflow()) } else { Ok(self) }
     }
 
-    /// Digits before the point; below 1 the zeros behind the point count against it.
-    pub fn whole_digits(&self) -> i64 {
+    /// Returns the number of digits before the decimal point. For a value below 1, leading zeros after the point count negatively.
+    pub fn integer_digits(&self) -> i64 {
         match self {
             Finite(digits, scale) if self.sign() != 0 => {
                 digits.magnitude().to_string().len() as i64 - i64::from(*scale)
@@ -181,7 +181,7 @@ impl Numeric {
         }
     }
 
-    /// With at least 16 significant digits, and no smaller scale than either side.
+    /// Divides, with at least 16 significant digits, and a scale no smaller than that of either operand.
     pub fn divided(&self, other: &Self) -> Result<Self> {
         let (Finite(left, left_scale), Finite(right, right_scale)) = (self, other) else {
             return self.divided_to(other, 0, Rounding::HalfAway);
@@ -200,7 +200,7 @@ impl Numeric {
                 Finite(quotient(&shifted(left, scale + right_scale), &shifted(right, *left_scale), rounding), scale)
                     .checked()
             }
-            (Finite(..), _) => Ok(Self::whole(0)),
+            (Finite(..), _) => Ok(Self::integer(0)),
             (_, Finite(..)) => Ok(Self::infinity(self.sign() * other.sign())),
             _ => Ok(NaN),
         }
@@ -221,12 +221,12 @@ impl Numeric {
 
     pub fn rounded(&self, places: i64, rounding: Rounding) -> Result<Self> {
         let Finite(digits, scale) = self else { return Ok(self.clone()) };
-        let places = places.clamp(-WHOLE_DIGITS_MAX - 1, SCALE_MAX);
+        let places = places.clamp(-INTEGER_DIGITS_MAX - 1, SCALE_MAX);
         let Ok(dropped) = u32::try_from(i64::from(*scale) - places) else {
             return Ok(Finite(shifted(digits, places as u32 - scale), places as u32));
         };
-        let kept = quotient(digits, &shifted(&1.into(), dropped), rounding);
-        Finite(shifted(&kept, (-places).max(0) as u32), places.max(0) as u32).checked()
+        let remaining = quotient(digits, &shifted(&1.into(), dropped), rounding);
+        Finite(shifted(&remaining, (-places).max(0) as u32), places.max(0) as u32).checked()
     }
 
     pub fn square_root(&self) -> Result<Self> {
@@ -245,7 +245,7 @@ impl Numeric {
         Finite(root.into(), exact).rounded(places.into(), Rounding::HalfAway)
     }
 
-    /// Without zeros at the end of its fraction.
+    /// Removes trailing zeros from the fraction.
     pub fn trimmed(&self) -> Result<Self> {
         let text = self.to_string();
         if text.contains('.') { Self::parse(text.trim_end_matches('0')) } else { Ok(self.clone()) }
@@ -278,7 +278,7 @@ impl Numeric {
         }
     }
 
-    /// A text whose bytes compare as the numbers do: the sign, the exponent, the digits.
+    /// Returns a string whose bytes sort as the numbers do: the sign, the exponent, then the digits.
     pub fn key(&self) -> String {
         let (Finite(digits, scale), 1 | 3) = (self, self.rank()) else { return self.rank().to_string() };
         let text = digits.magnitude().to_string();
@@ -301,9 +301,9 @@ impl std::fmt::Display for Numeric {
                 let (magnitude, scale) = (digits.magnitude(), *scale as usize);
                 let text = u64::try_from(magnitude).map_or_else(|_| magnitude.to_string(), |small| small.to_string());
                 let text = "0".repeat((scale + 1).saturating_sub(text.len())) + &text;
-                let (whole, fraction) = text.split_at(text.len() - scale);
+                let (integer_part, fraction) = text.split_at(text.len() - scale);
                 let (sign, point) = (if self.sign() < 0 { "-" } else { "" }, if scale > 0 { "." } else { "" });
-                write!(out, "{sign}{whole}{point}{fraction}")
+                write!(out, "{sign}{integer_part}{point}{fraction}")
             }
         }
     }

@@ -1,29 +1,29 @@
-//! Equality and order, as SQL has them.
+//! SQL equality and ordering.
 
 use super::array::Array;
 use super::{BPCHAR, BYTEA, CHAR, FOREIGN, INTERVAL, JSON, JSONB, NUMERIC, Storage, Type, UUID, Value, json};
 use crate::console::error::Result;
-use crate::console::sql::errors::{fail, refusal};
+use crate::console::sql::errors::{fail, unsupported_error};
 use std::cmp::Ordering;
 
-/// Refuses a type whose values would not be compared as PostgreSQL compares them.
+/// Rejects a type whose values the engine cannot compare exactly as PostgreSQL does.
 pub fn check(ty: Type, needs_order: bool) -> Result {
     match ty {
         JSON => fail("42883", "could not identify an equality operator for type json"),
         JSONB if !needs_order => Ok(()),
         NUMERIC | INTERVAL | UUID | BYTEA | CHAR => Ok(()),
         _ if ty.storage() != Storage::Text || ty.is_string() => Ok(()),
-        _ => ty.element().map_or_else(|| refused(ty), |element| check(element, needs_order)),
+        _ => ty.element().map_or_else(|| not_comparable(ty), |element| check(element, needs_order)),
     }
 }
 
-fn refused(ty: Type) -> Result {
+fn not_comparable(ty: Type) -> Result {
     let what = if ty == FOREIGN { "a type that the source has defined".to_owned() } else { format!("type {ty}") };
-    Err(refusal(format_args!("comparing, grouping or ordering by {what}"))
+    Err(unsupported_error(format_args!("comparing, grouping or ordering by {what}"))
         .with_hint("Cast the value to text to compare how it is printed."))
 }
 
-/// The type of the keys of a type that is not its own key.
+/// Returns the type of a type's comparison keys, or `None` if its values are their own keys.
 pub fn key_type(ty: Type) -> Option<Type> {
     match ty.storage() {
         Storage::Float => Some(super::INT8),
@@ -34,13 +34,13 @@ pub fn key_type(ty: Type) -> Option<Type> {
     }
 }
 
-/// NaN is the greatest and equals itself, and zero has no sign.
+/// Maps a float to an integer key. NaN is the greatest value and equals itself, and zero has no sign.
 fn float_key(number: f64) -> i64 {
     let magnitude = if number.is_nan() { i64::MAX } else { number.abs().to_bits() as i64 };
     if number < 0.0 { -magnitude } else { magnitude }
 }
 
-/// A plain number or text that compares as the value does. Sorts, joins and groups see only these.
+/// Returns a value's comparison key: a plain number or string that compares as the value does. Sorting, joins and grouping see only these keys.
 pub fn key(ty: Type, value: &Value) -> Result<Value> {
     Ok(match value {
         Value::Float(number) => float_key(*number).into(),
@@ -66,7 +66,7 @@ fn array_key(array: &Array) -> Result<String> {
     Ok(format!("{out}0{:016x}", if array.values.is_empty() { 0 } else { array.lower ^ i64::MIN }))
 }
 
-/// Of two values that are not NULL.
+/// Compares two non-NULL values.
 pub fn compare(ty: Type, left: &Value, right: &Value) -> Result<Ordering> {
     Ok(match (left, right) {
         (Value::Float(left), Value::Float(right)) => float_key(*left).cmp(&float_key(*right)),
@@ -77,7 +77,7 @@ pub fn compare(ty: Type, left: &Value, right: &Value) -> Result<Ordering> {
     })
 }
 
-/// NULL is the greatest.
+/// Compares two keys. NULL sorts last.
 pub fn compare_keys(left: &Value, right: &Value) -> Ordering {
     match (left, right) {
         (Value::Int(left), Value::Int(right)) => left.cmp(right),

@@ -1,4 +1,4 @@
-//! Values from and to the text that PostgreSQL has for them.
+//! Converts values from and to PostgreSQL's text format.
 
 use super::array;
 use super::interval::Interval;
@@ -9,52 +9,52 @@ use super::{
     calendar, json,
 };
 use crate::console::error::{Result, SqlError};
-use crate::console::sql::errors::{bad_input, excerpt, out_of_range, refusal};
+use crate::console::sql::errors::{bad_input, excerpt, out_of_range, unsupported_error};
 use crate::console::statement::lexer::truncated;
-use crate::pg_text::{Misfit, float, scalar};
+use crate::pg_text::{ParseError, float, scalar};
 use std::borrow::Cow;
 
 pub fn utf8(bytes: &[u8]) -> Result<&str> {
     std::str::from_utf8(bytes).map_err(|_| SqlError::new("22021", "invalid byte sequence for encoding \"UTF8\""))
 }
 
-/// A value as PostgreSQL has printed it.
+/// Reads a value that is already in PostgreSQL's output format.
 pub fn read(ty: Type, text: &str) -> Result<Value> {
     let is_as_printed = ty.storage() == Storage::Text && !matches!(ty, NUMERIC | INTERVAL);
     if is_as_printed { Ok(text.into()) } else { parse(ty, text) }
 }
 
-/// A value as a user has written it.
+/// Parses a value from user input.
 pub fn parse(ty: Type, text: &str) -> Result<Value> {
     Ok(match ty {
         INT2 | INT4 | INT8 | OID => parse_integer(ty, text)?.into(),
         NUMERIC => Numeric::parse(text)?.into(),
-        FLOAT4 | FLOAT8 => float::read(text, ty == FLOAT4).map_err(misfit_error(ty, text))?.into(),
-        BOOL => scalar::boolean(text).map_err(misfit_error(ty, text))?.into(),
+        FLOAT4 | FLOAT8 => float::parse(text, ty == FLOAT4).map_err(input_error(ty, text))?.into(),
+        BOOL => scalar::boolean(text).map_err(input_error(ty, text))?.into(),
         DATE | TIME | TIMESTAMP | TIMESTAMPTZ => calendar::parse(ty, text)?.into(),
         INTERVAL => Interval::parse(text)?.into(),
         TEXT | VARCHAR | BPCHAR | UNKNOWN => text.into(),
         NAME => truncated(text).into(),
         CHAR => text[..text.ceil_char_boundary(1)].into(),
-        UUID => scalar::print_uuid(scalar::uuid(text).map_err(misfit_error(ty, text))?).into(),
-        BYTEA => scalar::print_bytea(&scalar::bytea(text).map_err(misfit_error(ty, text))?).into(),
+        UUID => scalar::print_uuid(scalar::uuid(text).map_err(input_error(ty, text))?).into(),
+        BYTEA => scalar::print_bytea(&scalar::bytea(text).map_err(input_error(ty, text))?).into(),
         JSON => json::open(text).map(|_| text)?.into(),
         JSONB => json::canonical(text, false)?.into(),
         INT2VECTOR | OIDVECTOR => text.split_ascii_whitespace().collect::<Vec<_>>().join(" ").into(),
         _ if ty.is_reference() => parse_integer(OID, text)?.into(),
         _ if ty.element().is_some() => array::canonical(ty, text, &parse)?,
-        _ => return Err(refusal(format_args!("reading values of type {ty}")).with_hint("Cast the column to text.")),
+        _ => return Err(unsupported_error(format_args!("reading values of type {ty}")).with_hint("Cast the column to text.")),
     })
 }
 
-/// Empty for NULL.
+/// Formats a value. NULL becomes an empty string.
 pub fn print(ty: Type, value: &Value) -> Cow<'_, str> {
     match value {
         Value::Null => "".into(),
         Value::Text(text) => Cow::Borrowed(text),
         Value::Bool(value) => if *value { "t" } else { "f" }.into(),
-        Value::Int(moment) if matches!(ty, DATE | TIME | TIMESTAMP | TIMESTAMPTZ) => {
-            calendar::print(ty, *moment).into()
+        Value::Int(time) if matches!(ty, DATE | TIME | TIMESTAMP | TIMESTAMPTZ) => {
+            calendar::print(ty, *time).into()
         }
         Value::Int(number) => number.to_string().into(),
         Value::Float(number) => float::print(*number, ty == FLOAT4).into(),
@@ -72,20 +72,20 @@ fn fits(ty: Type, number: i64) -> bool {
     }
 }
 
-/// `None` has overflowed already.
-pub fn fitted(ty: Type, number: Option<i64>) -> Result<i64> {
+/// Checks that an integer is in range for its type. `None` means that it has already overflowed.
+pub fn checked_integer(ty: Type, number: Option<i64>) -> Result<i64> {
     number.filter(|number| fits(ty, *number)).ok_or_else(|| out_of_range(ty))
 }
 
-fn misfit_error(ty: Type, text: &str) -> impl FnOnce(Misfit) -> SqlError {
-    move |misfit| match misfit {
-        Misfit::Range => SqlError::new("22003", format!("value \"{}\" is out of range for type {ty}", excerpt(text))),
+fn input_error(ty: Type, text: &str) -> impl FnOnce(ParseError) -> SqlError {
+    move |error| match error {
+        ParseError::Range => SqlError::new("22003", format!("value \"{}\" is out of range for type {ty}", excerpt(text))),
         _ => bad_input(if ty == BYTEA && text.starts_with("\\x") { "22023" } else { "22P02" }, ty, text),
     }
 }
 
 #[inline]
 pub fn parse_integer(ty: Type, text: &str) -> Result<i64> {
-    let number = scalar::integer(text).and_then(|number| Some(number).filter(|it| fits(ty, *it)).ok_or(Misfit::Range));
-    number.map_err(misfit_error(ty, text))
+    let number = scalar::integer(text).and_then(|number| Some(number).filter(|it| fits(ty, *it)).ok_or(ParseError::Range));
+    number.map_err(input_error(ty, text))
 }

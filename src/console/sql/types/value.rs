@@ -1,26 +1,26 @@
-//! One value while it is computed with.
+//! The representation of a single value during evaluation.
 
 use super::interval::Interval;
 use super::numeric::Numeric;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-/// Its type is known from where it stands. Equality is that of the bits; SQL's is in [`super::order`].
+/// A value, whose SQL type is known from its context. Equality is bitwise; SQL equality is in [`super::order`].
 #[derive(Clone, Debug, Default)]
 pub enum Value {
     #[default]
     Null,
     Bool(bool),
-    /// Also days or microseconds since 2000, with the least and the greatest as infinities.
+    /// An integer, or days or microseconds since 2000, for which the minimum and maximum represent the infinities.
     Int(i64),
     Float(f64),
     Numeric(Numeric),
     Interval(Interval),
-    /// Strings, and the text form of all other types.
+    /// Strings, and the text format of all other types.
     Text(Arc<str>),
 }
 
-/// Types are checked before anything runs, so each of these meets its own kind or NULL.
+/// Types are checked before execution, so each accessor sees only its own variant or NULL.
 impl Value {
     pub fn is_null(&self) -> bool {
         matches!(self, Self::Null)
@@ -50,7 +50,7 @@ impl Value {
         if let Self::Text(text) = self { text } else { "" }
     }
 
-    /// About what it takes in memory.
+    /// Returns the approximate memory usage, in bytes.
     pub fn bytes(&self) -> usize {
         size_of::<Self>()
             + match self {
@@ -80,7 +80,7 @@ impl Eq for Value {}
 
 impl Hash for Value {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
-        // Only keys are hashed, and they have no other kinds.
+        // Only comparison keys are hashed, and they use no other variants.
         match self {
             Self::Bool(value) => value.hash(hasher),
             Self::Int(value) => value.hash(hasher),

@@ -1,4 +1,4 @@
-//! What depends on the session's time zone. A `timestamptz` is held and handed on in UTC; the session prints it in its zone.
+//! Operations that depend on the session's time zone. A `timestamptz` is stored and passed on in UTC; the session prints it in its own zone.
 
 use super::array::{self, Array};
 use super::calendar::{self, DAY, SECOND, is_infinite};
@@ -6,7 +6,7 @@ use super::interval::Interval;
 use super::{TEXT, TIMESTAMPTZ, Type, Value, text_form};
 use crate::console::engine::Context;
 use crate::console::error::{Result, SqlError};
-use crate::console::sql::errors::{excerpt, refuse};
+use crate::console::sql::errors::{excerpt, unsupported};
 use crate::console::values;
 use crate::pg_text::calendar::print_timestamp;
 use std::borrow::Cow;
@@ -19,52 +19,52 @@ impl Zone {
         Self(context.setting("TimeZone").and_then(|name| values::Zone::named(&name)).unwrap_or_default().0)
     }
 
-    /// For `AT TIME ZONE`, where PostgreSQL reads a word like `CET` as an abbreviation, without summer time.
+    /// Looks up a zone for `AT TIME ZONE`. Names like `CET` are rejected, because PostgreSQL reads them there as abbreviations, without daylight saving time.
     pub fn named(name: &str) -> Result<Self> {
         if !name.contains('/') && !["utc", "gmt"].contains(&name.to_ascii_lowercase().as_str()) {
-            return refuse("abbreviations and offsets as time zones; write UTC, or a name such as Europe/Berlin");
+            return unsupported("abbreviations and offsets as time zones; write UTC, or a name such as Europe/Berlin");
         }
         let unknown = || SqlError::new("22023", format!("time zone \"{}\" not recognized", excerpt(name)));
         values::Zone::named(name).map(|(zone, _)| Self(zone)).ok_or_else(unknown)
     }
 
-    /// The zone that a value of this type is looked at in: all but `timestamptz` are what they show.
+    /// Returns the zone in which a value of this type is interpreted: this zone for `timestamptz`, and UTC (no shift) for all other types.
     pub fn for_type(self, ty: Type) -> Self {
         if ty == TIMESTAMPTZ { self } else { Self::default() }
     }
 
-    /// Microseconds ahead of UTC.
-    pub fn east(self, moment: i64) -> i64 {
-        if is_infinite(moment) { 0 } else { i64::from(self.0.east(moment.div_euclid(SECOND))) * SECOND }
+    /// Returns the offset east of UTC at this time, in microseconds.
+    pub fn utc_offset(self, utc: i64) -> i64 {
+        if is_infinite(utc) { 0 } else { i64::from(self.0.utc_offset(utc.div_euclid(SECOND))) * SECOND }
     }
 
-    /// What its clocks show.
-    pub fn local(self, moment: i64) -> i64 {
-        moment + self.east(moment)
+    /// Converts UTC to local time.
+    pub fn to_local(self, utc: i64) -> i64 {
+        utc + self.utc_offset(utc)
     }
 
-    /// When they show this. A time that they skip is read as before the change, one that they repeat as after it.
-    pub fn moment(self, local: i64) -> Result<i64> {
+    /// Converts local time to UTC. A skipped time is read with the offset before the transition, and a repeated time with the offset after it.
+    pub fn to_utc(self, local: i64) -> Result<i64> {
         if is_infinite(local) {
             return Ok(local);
         }
-        let (before, after) = (self.east(local - DAY), self.east(local + DAY));
+        let (before, after) = (self.utc_offset(local - DAY), self.utc_offset(local + DAY));
         calendar::timestamp(
             0,
-            local - if before == after || self.east(local - after) == after { after } else { before },
+            local - if before == after || self.utc_offset(local - after) == after { after } else { before },
         )
     }
 
-    /// Months and days are added to what the clocks show, the rest to the moment.
-    pub fn later(self, moment: i64, Interval { months, days, micros }: Interval) -> Result<i64> {
-        let (none, mut moment) = (Interval::default(), moment);
+    /// Adds an interval: months and days in local time, and the rest in UTC.
+    pub fn add_interval(self, utc: i64, Interval { months, days, micros }: Interval) -> Result<i64> {
+        let (none, mut utc) = (Interval::default(), utc);
         for step in [Interval { months, ..none }, Interval { days, ..none }].into_iter().filter(|step| *step != none) {
-            moment = self.moment(step.after(self.local(moment))?)?;
+            utc = self.to_utc(step.add_to(self.to_local(utc))?)?;
         }
-        Interval { micros, ..none }.after(moment)
+        Interval { micros, ..none }.add_to(utc)
     }
 
-    /// As [`text_form::parse`], with this zone for times that name none.
+    /// Like [`text_form::parse`], using this zone for times that do not specify one.
     pub fn parse(self, ty: Type, text: &str) -> Result<Value> {
         match ty {
             _ if self == Self::default() => text_form::parse(ty, text),
@@ -74,11 +74,11 @@ impl Zone {
         }
     }
 
-    /// As [`text_form::print`], for a value that becomes part of a text.
+    /// Like [`text_form::print`], but in this zone, for a value that becomes part of a string.
     pub fn print(self, ty: Type, value: &Value) -> Result<Cow<'_, str>> {
         Ok(match value {
             _ if self == Self::default() => text_form::print(ty, value),
-            Value::Int(moment) if ty == TIMESTAMPTZ => print_timestamp(*moment, Some(self.east(*moment))).into(),
+            Value::Int(utc) if ty == TIMESTAMPTZ => print_timestamp(*utc, Some(self.utc_offset(*utc))).into(),
             Value::Text(text) if ty.element() == Some(TIMESTAMPTZ) => {
                 let mut array = Array::read(ty, text)?;
                 for value in array.values.iter_mut().filter(|value| !value.is_null()) {

@@ -1,4 +1,4 @@
-//! A node of a Citus cluster: what it lacks, and whether the source has all others.
+//! Checks a Citus node's requirements, and that the source includes all other nodes of its cluster.
 
 use super::Findings;
 use crate::postgres::{Failure, Sql};
@@ -8,32 +8,32 @@ use crate::source::postgres::tables::relation::PublishedRelation;
 use crate::source::postgres::tables::shards::CitusNode;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A node's place in its cluster.
+/// A node's role in its cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CitusMember {
     group: u32,
-    /// The distributed tables that are replicated from it, each with the groups that its shards are read from.
+    /// The distributed tables that are replicated from this node, each with the groups that its shards are read from.
     tables: BTreeMap<String, Vec<u32>>,
     /// Each group's `host:port`.
     addresses: BTreeMap<u32, String>,
 }
 
 impl CitusMember {
-    /// The nodes that these source servers, by name, lack or have twice: each as what is wrong, and how to mend it.
+    /// Finds the nodes that are missing or duplicated among these named source servers. Returns an error and a remedy for each.
     #[must_use]
     pub fn compare(servers: &[(&str, &Self)]) -> Vec<(String, &'static str)> {
-        let (mut faults, mut named) = (Vec::new(), BTreeSet::new());
+        let (mut errors, mut reported) = (Vec::new(), BTreeSet::new());
         for (_, member) in servers {
             for (table, group) in member.tables.iter().flat_map(|(table, all)| all.iter().map(move |one| (table, one)))
             {
-                let bringing = servers.iter().filter(|(_, of)| of.group == *group && of.tables.contains_key(table));
-                let bringing: Vec<&str> = bringing.map(|(name, _)| *name).collect();
+                let providers = servers.iter().filter(|(_, of)| of.group == *group && of.tables.contains_key(table));
+                let providers: Vec<&str> = providers.map(|(name, _)| *name).collect();
                 let address = member.addresses.get(group).map_or("unknown", String::as_str);
-                if bringing.len() == 1 || !named.insert(address) {
+                if providers.len() == 1 || !reported.insert(address) {
                     continue;
                 }
                 let shards = format!("the shards of {table} in Citus group {group} ({address})");
-                faults.push(match &bringing[..] {
+                errors.push(match &providers[..] {
                     [] => (
                         format!("no source server brings {shards}"),
                         "add that node, with the same tables; it needs Citus's metadata (start_metadata_sync_to_all_nodes)",
@@ -42,35 +42,35 @@ impl CitusMember {
                 });
             }
         }
-        faults
+        errors
     }
 }
 
-/// `None` where no distributed table is replicated.
+/// Checks the node. Returns `None` if no distributed table is replicated.
 pub(super) async fn check(
     sql: &mut Sql,
     options: &SourceOptions,
     tables: &[PublishedRelation],
     findings: &mut Findings,
 ) -> Result<Option<CitusMember>, Failure> {
-    for (cause, mend) in citus::faults(sql, &options.publication, &options.gids, tables).await? {
-        findings.fault(cause, mend);
+    for (cause, fix) in citus::setup_errors(sql, &options.publication, &options.gids, tables).await? {
+        findings.error(cause, fix);
     }
-    let Some(node) = CitusNode::ask(sql).await? else { return Ok(None) };
+    let Some(node) = CitusNode::load(sql).await? else { return Ok(None) };
     for table in &node.unlisted {
-        let taken = "is taken for a shard that Citus makes or removes, and is not replicated; rename it if it is yours";
-        findings.mention(format!("table {} {taken}", table.quoted()), "");
+        let message = "is taken for a shard that Citus makes or removes, and is not replicated; rename it if it is yours";
+        findings.warning(format!("table {} {message}", table.quoted()), "");
     }
-    let holders = |table: &PublishedRelation| {
-        Some((table.name.clone(), table.distributed.as_ref()?.distribution.holders.clone()))
+    let groups_of = |table: &PublishedRelation| {
+        Some((table.name.clone(), table.distributed.as_ref()?.distribution.shard_groups.clone()))
     };
-    let tables: BTreeMap<_, _> = tables.iter().filter_map(holders).collect();
+    let tables: BTreeMap<_, _> = tables.iter().filter_map(groups_of).collect();
     if tables.is_empty() {
         return Ok(None);
     }
     if sql.text("SHOW synchronous_commit").await?.as_deref() == Some("off") {
         let cause = "synchronous_commit is off: a transaction that begins at this Citus node may be shown without its part here";
-        findings.fault(cause, "ALTER SYSTEM SET synchronous_commit = on;\nSELECT pg_reload_conf();");
+        findings.error(cause, "ALTER SYSTEM SET synchronous_commit = on;\nSELECT pg_reload_conf();");
     }
     let nodes =
         "SELECT groupid::oid, nodename || ':' || nodeport FROM pg_catalog.pg_dist_node WHERE noderole = 'primary'";

@@ -1,43 +1,43 @@
-//! A server's clock against ours, and servers' clocks against each other.
+//! Compares a server's clock with ours, and servers' clocks with each other.
 
 use crate::postgres::{Failure, Sql};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// Questions asked; the one that was answered fastest counts.
-const QUESTIONS: usize = 5;
+/// How many times the clock is sampled. The sample with the shortest round trip is used.
+const SAMPLES: usize = 5;
 
-/// How far a server's clock is ahead of ours, as far as the way there lets us see it.
+/// How far a server's clock is ahead of ours, to within the network latency.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ServerClock {
-    /// Microseconds that it is ahead.
-    pub ahead: i64,
-    /// Microseconds that `ahead` may be wrong by, either way: half of the answer's time.
-    pub unsure: i64,
+    /// The offset in microseconds. Positive if the server is ahead.
+    pub offset: i64,
+    /// The maximum error of `offset` in either direction, in microseconds: half the round-trip time.
+    pub uncertainty: i64,
 }
 
 impl ServerClock {
-    /// Asks a server for its time.
-    pub(super) async fn ask(sql: &mut Sql) -> Result<Self, Failure> {
-        let mut best = Self { ahead: 0, unsure: i64::MAX };
-        for _ in 0..QUESTIONS {
-            let (asked, waited) = (SystemTime::now(), Instant::now());
+    /// Measures a server's clock.
+    pub(super) async fn measure(sql: &mut Sql) -> Result<Self, Failure> {
+        let mut best = Self { offset: 0, uncertainty: i64::MAX };
+        for _ in 0..SAMPLES {
+            let (sent_at, timer) = (SystemTime::now(), Instant::now());
             let time = "SELECT (EXTRACT(EPOCH FROM clock_timestamp()) * 1000000)::int8::text";
-            let there = sql.text(time).await?.and_then(|text| text.parse::<i64>().ok()).unwrap_or_default();
-            let unsure = micros(waited.elapsed()) / 2;
-            let here = micros(asked.duration_since(UNIX_EPOCH).unwrap_or_default()) + unsure;
-            if unsure < best.unsure {
-                best = Self { ahead: there.saturating_sub(here), unsure };
+            let server_time = sql.text(time).await?.and_then(|text| text.parse::<i64>().ok()).unwrap_or_default();
+            let uncertainty = micros(timer.elapsed()) / 2;
+            let local_time = micros(sent_at.duration_since(UNIX_EPOCH).unwrap_or_default()) + uncertainty;
+            if uncertainty < best.uncertainty {
+                best = Self { offset: server_time.saturating_sub(local_time), uncertainty };
             }
         }
         Ok(best)
     }
 
-    /// By how much two clocks differ at least.
+    /// Returns a lower bound on the difference between two clocks.
     #[must_use]
-    pub fn differs(self, other: Self) -> Duration {
-        let apart = self.ahead.abs_diff(other.ahead);
-        let unsure = self.unsure.unsigned_abs().saturating_add(other.unsure.unsigned_abs());
-        Duration::from_micros(apart.saturating_sub(unsure))
+    pub fn min_difference(self, other: Self) -> Duration {
+        let apart = self.offset.abs_diff(other.offset);
+        let uncertainty = self.uncertainty.unsigned_abs().saturating_add(other.uncertainty.unsigned_abs());
+        Duration::from_micros(apart.saturating_sub(uncertainty))
     }
 }
 
@@ -51,9 +51,9 @@ mod tests {
 
     #[test]
     fn only_what_is_certain_counts_as_a_difference() {
-        let clock = |ahead, unsure| ServerClock { ahead, unsure };
-        assert_eq!(clock(-300_000, 1_000).differs(clock(400_000, 2_000)), Duration::from_millis(697));
-        assert_eq!(clock(5_000, 3_000).differs(clock(0, 3_000)), Duration::ZERO);
-        assert_eq!(clock(i64::MIN, 0).differs(clock(i64::MAX, i64::MAX)).as_micros(), 1 << 63);
+        let clock = |offset, uncertainty| ServerClock { offset, uncertainty };
+        assert_eq!(clock(-300_000, 1_000).min_difference(clock(400_000, 2_000)), Duration::from_millis(697));
+        assert_eq!(clock(5_000, 3_000).min_difference(clock(0, 3_000)), Duration::ZERO);
+        assert_eq!(clock(i64::MIN, 0).min_difference(clock(i64::MAX, i64::MAX)).as_micros(), 1 << 63);
     }
 }

@@ -1,9 +1,8 @@
-//! What `untorn check --connect` asks a server: every fault at once, each with the SQL that mends it. Nothing is changed
-//! there.
+//! The checks of `untorn check --connect`. They report all errors at once, each with the SQL that fixes it, and change nothing on the server.
 
 mod citus;
 mod clock;
-mod rights;
+mod privileges;
 mod settings;
 mod slots;
 mod tables;
@@ -21,93 +20,92 @@ use crate::source::postgres::server::failover::ServerIdentity;
 use crate::source::postgres::server::inspect::{self, VERSION_MIN};
 use std::time::Duration;
 
-/// How often a server is asked what is prepared there.
-const GID_LOOKS: usize = 20;
-const BETWEEN_GID_LOOKS: Duration = Duration::from_millis(10);
+/// How many times a server's prepared transactions are sampled.
+const GID_SAMPLES: usize = 20;
+const GID_SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 
-/// What `check` learned of a server, for comparison with the others.
+/// What `check` found on a server, for comparison with the others.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Checked {
-    /// What is the matter with it.
+pub struct SourceCheck {
+    /// The errors and warnings.
     pub findings: Vec<Finding>,
-    /// What it is and what it publishes, one line.
+    /// A one-line description of the server and what it publishes.
     pub summary: String,
-    /// The cluster's system identifier; empty where it was not told.
+    /// The cluster's system identifier, or empty if it could not be read.
     pub system: String,
     pub database: String,
-    /// When the server was started: clusters that were cloned from each other have one system identifier, but this
-    /// differs. Microseconds since the epoch.
-    pub started: i64,
-    /// Its clock against ours.
+    /// When the server was started, in microseconds since 1970. Distinguishes cloned clusters, which share a system identifier.
+    pub started_at: i64,
+    /// The server's clock relative to ours.
     pub clock: Option<ServerClock>,
-    /// The tables that are replicated, as the replica is to have them.
+    /// The schemas that the replicated tables should have on the replica.
     pub tables: Vec<TableSchema>,
-    /// Its slot does not exist.
-    pub slotless: bool,
-    /// Its slot stands and can be read from; whether somebody reads it now.
-    pub slot_read: Option<bool>,
-    /// Its place in a Citus cluster whose distributed tables are replicated.
+    /// Whether the slot does not exist.
+    pub lacks_slot: bool,
+    /// Whether the slot is being read. `None` unless it exists and is usable.
+    pub slot_active: Option<bool>,
+    /// The server's role in a Citus cluster whose distributed tables are replicated.
     pub citus: Option<CitusMember>,
 }
 
 impl PostgresSource {
-    /// Asks the server whether its stream can be read, and changes nothing there.
+    /// Checks whether the server's stream can be read, without changing anything.
     ///
     /// # Errors
-    /// The server cannot be asked at all.
-    pub async fn check(&self) -> Result<Checked, SourceError> {
+    /// The server cannot be queried at all.
+    pub async fn check(&self) -> Result<SourceCheck, SourceError> {
         let label = self.target.label();
         let mut sql = self.target.session().await?;
         let mut findings = Findings { server: label.to_string(), all: Vec::new(), unreadable_tables: 0 };
-        let mut checked = Checked { database: self.target.database().to_owned(), ..Checked::default() };
-        let has_session = self.replicates(&mut findings, &mut checked).await;
-        let asked = self.inspect(&mut sql, has_session, &mut findings, &mut checked).await;
-        asked.map_err(|failure| failure.at(&label))?;
-        // A table that may not be read has its shape all the same, so the replica is asked for it in the same round.
-        if findings.all.iter().filter(|finding| finding.fault).count() == findings.unreadable_tables {
-            checked.tables = self.shapes(&mut sql).await?;
+        let mut checked = SourceCheck { database: self.target.database().to_owned(), ..SourceCheck::default() };
+        let has_session = self.check_replication(&mut findings, &mut checked).await;
+        let result = self.inspect(&mut sql, has_session, &mut findings, &mut checked).await;
+        result.map_err(|failure| failure.to_source_error(&label))?;
+        // A table without read privileges still has a schema, so the replica can be checked for it in the same run.
+        if findings.all.iter().filter(|finding| finding.is_error).count() == findings.unreadable_tables {
+            checked.tables = self.schemas(&mut sql).await?;
         }
         checked.findings = findings.all;
         Ok(checked)
     }
 
-    /// A replication session is let in by rules of its own (`pg_hba.conf`), and tells which cluster this is. Whether there is one.
-    async fn replicates(&self, findings: &mut Findings, checked: &mut Checked) -> bool {
+    /// Opens a replication session, which has its own rules in `pg_hba.conf`, and reads the system identifier. Returns false only if that fails and the user lacks the replication privilege.
+    async fn check_replication(&self, findings: &mut Findings, checked: &mut SourceCheck) -> bool {
         let mut session = match self.target.replication(SLOT_LOCK_TIMEOUT).await {
             Ok(session) => session,
-            // Without the right to replicate there is no such session, and that is told below with what grants it.
+            // The missing privilege is reported later, with the statement that grants it.
             Err(_) if !self.may_replicate().await => return false,
             Err(error) => {
-                findings.unlabelled(format!("{error} (a replication connection)"));
+                findings.unlabeled_error(format!("{error} (a replication connection)"));
                 return true;
             }
         };
-        match ServerIdentity::ask(&mut session).await {
+        match ServerIdentity::identify(&mut session).await {
             Ok(identity) => identity.system.clone_into(&mut checked.system),
-            Err(failure) => findings.unlabelled(failure.at(&self.target.label()).to_string()),
+            Err(failure) => findings.unlabeled_error(failure.to_source_error(&self.target.label()).to_string()),
         }
         true
     }
 
     async fn may_replicate(&self) -> bool {
-        let asked = self.ask(async |sql| rights::replicates(sql).await).await;
-        asked.unwrap_or(true)
+        let result = self.query(async |sql| privileges::has_replication_attribute(sql).await).await;
+        result.unwrap_or(true)
     }
 
-    /// Looks for a moment at what is prepared: branches mostly stand for milliseconds.
-    async fn watch_gids(&self, sql: &mut Sql) -> Result<(), Failure> {
+    /// Samples the prepared transactions repeatedly, because most branches exist for only milliseconds.
+    async fn sample_gids(&self, sql: &mut Sql) -> Result<(), Failure> {
         let prepared = "SELECT gid FROM pg_catalog.pg_prepared_xacts WHERE database = pg_catalog.current_database()
              ORDER BY prepared DESC LIMIT 20";
         let mut sightings = std::collections::BTreeMap::<String, usize>::new();
-        for _ in 0..GID_LOOKS {
+        for _ in 0..GID_SAMPLES {
             for row in sql.query(prepared, &[]).await? {
                 *sightings.entry(row.get(0)).or_default() += 1;
             }
-            tokio::time::sleep(BETWEEN_GID_LOOKS).await;
+            tokio::time::sleep(GID_SAMPLE_INTERVAL).await;
         }
-        // One gid that came and went says nothing: its other branch may have been missed, and its number may be a counter.
-        if sightings.len() > 1 || sightings.values().all(|times| *times == GID_LOOKS) {
-            sightings.keys().for_each(|gid| self.options.gid_watch.saw(&self.options.gids, self.target.name(), gid));
+        // A single short-lived gid proves nothing: its other branch may have been missed, and its number may be a counter.
+        if sightings.len() > 1 || sightings.values().all(|times| *times == GID_SAMPLES) {
+            sightings.keys().for_each(|gid| self.options.gid_watch.observe(&self.options.gids, self.target.name(), gid));
         }
         Ok(())
     }
@@ -117,41 +115,41 @@ impl PostgresSource {
         sql: &mut Sql,
         has_session: bool,
         findings: &mut Findings,
-        checked: &mut Checked,
+        checked: &mut SourceCheck,
     ) -> Result<(), Failure> {
         let (target, publication, slot) = (&self.target, &self.options.publication, &self.options.slot);
         let server = inspect::inspect(sql, publication, slot).await?;
         if server.version < VERSION_MIN {
-            findings.fault(format!("the server's version is {}; PostgreSQL 15 or newer is needed", server.version), "");
+            findings.error(format!("the server's version is {}; PostgreSQL 15 or newer is needed", server.version), "");
             return Ok(());
         }
-        if server.standby {
-            findings.fault(inspect::STANDBY, "");
+        if server.is_standby {
+            findings.error(inspect::STANDBY_MESSAGE, "");
             return Ok(());
         }
-        checked.clock = Some(ServerClock::ask(sql).await?);
+        checked.clock = Some(ServerClock::measure(sql).await?);
         let started = "SELECT (EXTRACT(EPOCH FROM pg_catalog.pg_postmaster_start_time()) * 1000000)::int8::text";
-        checked.started = sql.text(started).await?.and_then(|text| text.parse().ok()).unwrap_or_default();
+        checked.started_at = sql.text(started).await?.and_then(|text| text.parse().ok()).unwrap_or_default();
         settings::check(sql, &server, findings).await?;
-        rights::check(sql, target, &server, has_session, findings).await?;
+        privileges::check(sql, target, &server, has_session, findings).await?;
         slots::check(sql, slot, target, &server, findings).await?;
-        let published = if server.publication {
-            tables::publication(sql, publication, findings).await?;
+        let published = if server.has_publication {
+            tables::check_publication(sql, publication, findings).await?;
             let mut published = relation::published(sql, publication).await?;
-            tables::rules(&mut published, &self.options.tables, findings);
+            tables::apply_rules(&mut published, &self.options.tables, findings);
             published
         } else {
             let create = format!("CREATE PUBLICATION {} FOR ALL TABLES;", quote(publication));
-            findings.fault(format!("publication {publication:?} does not exist"), create);
+            findings.error(format!("publication {publication:?} does not exist"), create);
             Vec::new()
         };
         tables::check(sql, target, publication, &published, findings).await?;
         checked.citus = citus::check(sql, &self.options, &published, findings).await?;
-        self.watch_gids(sql).await?;
+        self.sample_gids(sql).await?;
         let version = sql.text("SHOW server_version").await?.unwrap_or_default();
-        checked.slotless = server.slot.is_none();
-        checked.slot_read = slots::readable(&server, target);
-        let exists = if checked.slotless { "does not exist yet" } else { "exists" };
+        checked.lacks_slot = server.slot.is_none();
+        checked.slot_active = slots::is_active(&server, target);
+        let exists = if checked.lacks_slot { "does not exist yet" } else { "exists" };
         let names = tables::list(&published);
         checked.summary = format!(
             "{}: PostgreSQL {version}; publication {publication:?} publishes {names}; slot {slot:?} {exists}",
@@ -161,25 +159,25 @@ impl PostgresSource {
     }
 }
 
-/// What is found, each under the server's name.
+/// Collects findings, each prefixed with the server's name.
 struct Findings {
     server: String,
     all: Vec<Finding>,
-    /// How many of them are only a missing privilege to read a table.
+    /// How many of the findings are only a missing privilege to read a table.
     unreadable_tables: usize,
 }
 
 impl Findings {
-    fn fault(&mut self, text: impl AsRef<str>, sql: impl Into<String>) {
-        self.all.push(Finding { fault: true, text: format!("{}: {}", self.server, text.as_ref()), sql: sql.into() });
+    fn error(&mut self, text: impl AsRef<str>, sql: impl Into<String>) {
+        self.all.push(Finding { is_error: true, text: format!("{}: {}", self.server, text.as_ref()), sql: sql.into() });
     }
 
-    fn mention(&mut self, text: impl AsRef<str>, sql: impl Into<String>) {
-        self.all.push(Finding { fault: false, text: format!("{}: {}", self.server, text.as_ref()), sql: sql.into() });
+    fn warning(&mut self, text: impl AsRef<str>, sql: impl Into<String>) {
+        self.all.push(Finding { is_error: false, text: format!("{}: {}", self.server, text.as_ref()), sql: sql.into() });
     }
 
-    /// A fault whose text names the server already.
-    fn unlabelled(&mut self, text: String) {
-        self.all.push(Finding { fault: true, text, sql: String::new() });
+    /// Adds an error whose text already names the server.
+    fn unlabeled_error(&mut self, text: String) {
+        self.all.push(Finding { is_error: true, text, sql: String::new() });
     }
 }

@@ -1,88 +1,88 @@
-//! The slot: whether it stands, in what state, and what would keep it from being created.
+//! Checks whether the slot exists, its state, and what would prevent its creation.
 
 use super::Findings;
-use super::settings::raise;
+use super::settings::raise_limit;
 use crate::limits::{PREPARED_OLD, SLOT_LOCK_TIMEOUT};
 use crate::postgres::{Failure, Sql, Target, literal};
-use crate::source::postgres::server::inspect::{ServerFacts, Slot};
+use crate::source::postgres::server::inspect::{ServerInfo, Slot};
 use crate::source::postgres::server::slot::{self, PreparedTransaction};
 
-/// Looks at the slot and at what is prepared.
+/// Checks the slot and the prepared transactions.
 pub(super) async fn check(
     sql: &mut Sql,
     slot: &str,
     target: &Target,
-    server: &ServerFacts,
+    server: &ServerInfo,
     findings: &mut Findings,
 ) -> Result<(), Failure> {
     match &server.slot {
-        Some(found) => standing(slot, target, found, findings),
+        Some(found) => check_existing(slot, target, found, findings),
         None => {
             let full =
                 "SELECT count(*) >= current_setting('max_replication_slots')::int FROM pg_catalog.pg_replication_slots";
             if sql.text(full).await?.as_deref() == Some("t") {
                 let text =
                     format!("slot {slot:?} is missing and there is no room for it (raising the limit needs a restart)");
-                let (text, mend) = raise(sql, server, &text, "max_replication_slots").await?;
-                findings.fault(text, mend);
+                let (text, fix) = raise_limit(sql, server, &text, "max_replication_slots").await?;
+                findings.error(text, fix);
             }
         }
     }
-    for PreparedTransaction { text, sql, age, here } in slot::prepared(sql).await? {
+    for PreparedTransaction { text, sql, age, is_in_this_database: here } in slot::prepared(sql).await? {
         if server.slot.is_none() {
             let text = format!("slot {slot:?} is missing, and creating it waits for {text}");
-            // A young one is a transaction like others, and ends by itself.
-            if age > SLOT_LOCK_TIMEOUT { findings.fault(text, sql) } else { findings.mention(text, sql) }
+            // A recently prepared transaction is normal, and ends on its own.
+            if age > SLOT_LOCK_TIMEOUT { findings.error(text, sql) } else { findings.warning(text, sql) }
         } else if here && age > PREPARED_OLD {
-            findings.mention(format!("{text}: it holds back WAL and every transaction behind it"), sql);
+            findings.warning(format!("{text}: it holds back WAL and every transaction behind it"), sql);
         }
     }
     Ok(())
 }
 
-/// Whether somebody reads the slot now; `None` where it is missing, or has a fault of its own.
-pub(super) fn readable(server: &ServerFacts, target: &Target) -> Option<bool> {
+/// Whether the slot is being read. Returns `None` if it is missing or unusable.
+pub(super) fn is_active(server: &ServerInfo, target: &Target) -> Option<bool> {
     let is_good = |slot: &&Slot| {
         slot.plugin == "pgoutput" && slot.two_phase && slot.database == target.database() && slot.wal_status != "lost"
     };
     server.slot.as_ref().filter(is_good).map(|slot| slot.active_pid.is_some())
 }
 
-fn standing(name: &str, target: &Target, found: &Slot, findings: &mut Findings) {
+fn check_existing(name: &str, target: &Target, found: &Slot, findings: &mut Findings) {
     let drop = || format!("SELECT pg_drop_replication_slot({});", literal(name));
     if found.plugin != "pgoutput" {
         let text = format!("slot {name:?} was not created by untorn (plugin {:?}); choose another name", found.plugin);
-        return findings.fault(text, "");
+        return findings.error(text, "");
     }
     if found.database != target.database() {
         let text = format!(
             "slot {name:?} belongs to database {:?}; name that one in the URL, if this one was renamed, or choose another name",
             found.database
         );
-        return findings.fault(text, "");
+        return findings.error(text, "");
     }
     if !found.two_phase {
         let text = format!(
             "slot {name:?} was not created by untorn: it has no two-phase decoding, like the slots of Patroni and Debezium. \
              Choose another name; or, if nobody reads it, drop it, and untorn makes its own"
         );
-        return findings.fault(text, drop());
+        return findings.error(text, drop());
     }
     match found.wal_status.as_str() {
-        "lost" => findings.fault(
+        "lost" => findings.error(
             format!(
                 "slot {name:?} is lost: {}. Drop it, and copy this source server again as `untorn status` says",
-                found.lost()
+                found.loss_reason()
             ),
             drop(),
         ),
-        "unreserved" => findings.mention(
+        "unreserved" => findings.warning(
             format!("slot {name:?} is about to be lost: it holds more WAL than max_slot_wal_keep_size; start untorn"),
             "",
         ),
         _ => {}
     }
     if let Some(pid) = found.active_pid {
-        findings.mention(format!("slot {name:?} is being read by process {pid}, as it is while untorn runs"), "");
+        findings.warning(format!("slot {name:?} is being read by process {pid}, as it is while untorn runs"), "");
     }
 }

@@ -1,56 +1,56 @@
-//! What is published: which changes, which tables, and whether each can be copied and its rows be told apart.
+//! Checks which changes and tables are published, and whether each table can be copied and its rows identified.
 
 use super::Findings;
 use crate::postgres::{Failure, Sql, Target, quote};
 use crate::source::postgres::tables::relation::{self, PublishedRelation};
-use crate::source::postgres::tables::rights;
+use crate::source::postgres::tables::privileges;
 use crate::source::postgres::tables::rules::TableRules;
 
-/// Names of tables that a summary spells out.
-const NAMED: usize = 10;
+/// The maximum number of table names in a summary.
+const SUMMARY_TABLES_MAX: usize = 10;
 
-/// A publication that leaves out some kind of change makes a replica that differs; one without tables makes none.
-pub(super) async fn publication(sql: &mut Sql, publication: &str, findings: &mut Findings) -> Result<(), Failure> {
-    let question = "SELECT FROM pg_catalog.pg_publication
+/// Warns of a publication that omits some kinds of changes, which makes the replica diverge, or that has no tables.
+pub(super) async fn check_publication(sql: &mut Sql, publication: &str, findings: &mut Findings) -> Result<(), Failure> {
+    let query = "SELECT FROM pg_catalog.pg_publication
          WHERE pubname = $1 AND NOT (pubinsert AND pubupdate AND pubdelete AND pubtruncate)";
-    if !sql.query(question, &[&publication]).await?.is_empty() {
+    if !sql.query(query, &[&publication]).await?.is_empty() {
         let set =
             format!("ALTER PUBLICATION {} SET (publish = 'insert, update, delete, truncate');", quote(publication));
-        findings.mention(format!("publication {publication:?} leaves out some kinds of changes"), set);
+        findings.warning(format!("publication {publication:?} leaves out some kinds of changes"), set);
     }
-    let question = "SELECT FROM pg_catalog.pg_publication p WHERE pubname = $1 AND NOT puballtables
+    let query = "SELECT FROM pg_catalog.pg_publication p WHERE pubname = $1 AND NOT puballtables
          AND NOT EXISTS (SELECT FROM pg_catalog.pg_publication_tables t WHERE t.pubname = p.pubname)";
-    if !sql.query(question, &[&publication]).await?.is_empty() {
+    if !sql.query(query, &[&publication]).await?.is_empty() {
         let add = format!("ALTER PUBLICATION {} ADD TABLES IN SCHEMA public;", quote(publication));
-        findings.mention(format!("publication {publication:?} publishes no table"), add);
+        findings.warning(format!("publication {publication:?} publishes no table"), add);
     }
     Ok(())
 }
 
-/// Leaves the tables that are replicated; a rule that fits none is most likely misspelt.
-pub(super) fn rules(published: &mut Vec<PublishedRelation>, rules: &TableRules, findings: &mut Findings) {
+/// Retains only the replicated tables. Warns of rules that match no table, which are probably misspelled.
+pub(super) fn apply_rules(published: &mut Vec<PublishedRelation>, rules: &TableRules, findings: &mut Findings) {
     let names: Vec<(&str, &str)> =
         published.iter().map(|table| (table.relation.namespace.as_str(), table.relation.name.as_str())).collect();
     for (key, rule) in rules.unused(&names) {
-        findings.mention(format!("`{key}` has {rule:?}, which fits no published table"), "");
+        findings.warning(format!("`{key}` has {rule:?}, which fits no published table"), "");
     }
-    if let Err(clash) = relation::keep(published, rules) {
-        findings.fault(clash, "");
+    if let Err(clash) = relation::retain_replicated(published, rules) {
+        findings.error(clash, "");
     }
 }
 
-/// The tables, in words.
+/// Returns a human-readable list of the tables.
 pub(super) fn list(tables: &[PublishedRelation]) -> String {
-    let names = tables.iter().take(NAMED).map(|table| table.relation.quoted()).collect::<Vec<_>>().join(", ");
+    let names = tables.iter().take(SUMMARY_TABLES_MAX).map(|table| table.relation.quoted()).collect::<Vec<_>>().join(", ");
     match tables.len() {
         0 => "no tables".to_owned(),
         1 => format!("1 table: {names}"),
-        count if count > NAMED => format!("{count} tables: {names}, …"),
+        count if count > SUMMARY_TABLES_MAX => format!("{count} tables: {names}, …"),
         count => format!("{count} tables: {names}"),
     }
 }
 
-/// Whether the tables can be copied, and their rows be told apart.
+/// Checks that the tables can be copied and their rows identified.
 pub(super) async fn check(
     sql: &mut Sql,
     target: &Target,
@@ -58,22 +58,22 @@ pub(super) async fn check(
     tables: &[PublishedRelation],
     findings: &mut Findings,
 ) -> Result<(), Failure> {
-    let rights = rights::of(sql, tables).await?;
+    let privileges = privileges::load(sql, tables).await?;
     for table in tables {
-        // One that was dropped since is no longer to be copied.
-        if let Some(rights) = rights.get(&table.relation.id) {
-            for (text, grant) in rights.missing(target, table) {
-                findings.fault(text, grant);
+        // A table that has since been dropped need not be copied.
+        if let Some(privileges) = privileges.get(&table.relation.id) {
+            for (text, grant) in privileges.missing(target, table) {
+                findings.error(text, grant);
                 findings.unreadable_tables += 1;
             }
-            identity(sql, publication, table, findings).await?;
+            check_identity(sql, publication, table, findings).await?;
         }
     }
     Ok(())
 }
 
-/// What tells rows apart in updates and deletes.
-async fn identity(
+/// Checks how updates and deletes identify the table's rows.
+async fn check_identity(
     sql: &mut Sql,
     publication: &str,
     table: &PublishedRelation,
@@ -92,41 +92,41 @@ async fn identity(
         if sql.query(changes, &[&publication]).await?.is_empty() {
             let text =
                 format!("table {name} has no key that is sent: {cause}; identical rows are kept as often as they come");
-            findings.mention(text, "");
+            findings.warning(text, "");
         } else {
             let text = format!(
                 "the first UPDATE or DELETE of table {name} stops the stream, as nothing tells which row it means: {cause}"
             );
-            findings.fault(text, fix);
+            findings.error(text, fix);
         }
         return Ok(());
     }
-    if relation.letter == b'f' && !sql.query(generated, &[&relation.id, &published]).await?.is_empty() {
+    if relation.replident == b'f' && !sql.query(generated, &[&relation.id, &published]).await?.is_empty() {
         let text = format!(
             "table {name} has REPLICA IDENTITY FULL and generated columns that are not published: the server refuses its updates \
              and deletes"
         );
         let key = format!("ALTER TABLE {name} REPLICA IDENTITY DEFAULT;");
-        findings.mention(text, if keyless { another_key(sql, table).await? } else { key });
+        findings.warning(text, if keyless { suggest_key(sql, table).await? } else { key });
         return Ok(());
     }
-    match relation.letter {
-        b'f' if keyless => findings.mention(
+    match relation.replident {
+        b'f' if keyless => findings.warning(
             format!(
                 "table {name} has no primary key: its rows are matched by all columns, so it is copied again when a \
                  column of it is dropped, renamed or retyped"
             ),
-            another_key(sql, table).await?,
+            suggest_key(sql, table).await?,
         ),
-        b'n' => findings.mention(
+        b'n' => findings.warning(
             format!("table {name} has REPLICA IDENTITY NOTHING: the server refuses its updates and deletes"),
             format!("ALTER TABLE {name} REPLICA IDENTITY DEFAULT;"),
         ),
-        _ if keyless => findings.mention(
+        _ if keyless => findings.warning(
             format!("table {name} has no primary key: the server refuses its updates and deletes"),
             format!(
                 "{}\nALTER TABLE {name} REPLICA IDENTITY FULL; -- or this, where rows may be identical",
-                another_key(sql, table).await?
+                suggest_key(sql, table).await?
             ),
         ),
         _ => {}
@@ -134,16 +134,16 @@ async fn identity(
     Ok(())
 }
 
-/// A unique index that can stand for the primary key, or a column that can be one.
-async fn another_key(sql: &mut Sql, table: &PublishedRelation) -> Result<String, Failure> {
+/// Returns SQL that gives the table a key: an existing unique index as its replica identity, or a new primary key column.
+async fn suggest_key(sql: &mut Sql, table: &PublishedRelation) -> Result<String, Failure> {
     let name = table.relation.quoted();
-    let question = "SELECT c.relname::text FROM pg_catalog.pg_index i
+    let query = "SELECT c.relname::text FROM pg_catalog.pg_index i
          JOIN pg_catalog.pg_class c ON c.oid = i.indexrelid
          WHERE i.indrelid = $1 AND i.indisunique AND i.indimmediate AND i.indisvalid AND i.indpred IS NULL AND i.indexprs IS NULL
            AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute a WHERE a.attrelid = i.indrelid AND NOT a.attnotnull
                            AND a.attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1]))
          ORDER BY i.indnkeyatts, 1 LIMIT 1";
-    Ok(match sql.query(question, &[&table.relation.id]).await?.first() {
+    Ok(match sql.query(query, &[&table.relation.id]).await?.first() {
         Some(row) => {
             format!("ALTER TABLE {name} REPLICA IDENTITY USING INDEX {};", quote(row.get(0)))
         }

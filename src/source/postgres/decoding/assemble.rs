@@ -1,38 +1,26 @@
-//! From pgoutput's messages to batches: the heart of this source, and pure.
+//! Assembles pgoutput messages into batches. This is the core of the PostgreSQL source, and pure.
 //!
-//! A transaction is sent when it ends, or in blocks before its end once it is large, so the position of its records is
-//! the end position of the message that ends it, in stream order. What comes in becomes:
+//! The server sends a transaction when it ends or, if it is large, in blocks before that. Its records therefore take the end position of the message that ends it, which puts them in stream order. Messages map to records as follows:
 //!
 //! | message | records, all in the term of its end position |
 //! |---|---|
 //! | COMMIT | the Writes, Applying, its markers, Commit: a transaction of one tablet |
 //! | PREPARE | the Writes, Applying: a branch opens |
 //! | COMMIT PREPARED | Commit, which names the branch that it ends |
-//! | ROLLBACK PREPARED | Aborted, of that branch only |
+//! | ROLLBACK PREPARED | Aborted, for that branch only |
 //!
-//! **Late PREPAREs.** What was prepared while the slot was being created is sent only at its COMMIT PREPARED, behind
-//! later commits and with its old positions. A PREPARE whose end lies at or below the stream's position is
-//! therefore kept until that COMMIT PREPARED, and takes its end position. (A server that sends an open branch again is
-//! recognised by the branch's position.) A COMMIT PREPARED or ROLLBACK PREPARED that no known branch fits ends nothing
-//! that this stream carried: a transaction that only locked rows sends no PREPARE, and one that was prepared before the
-//! slot stood and rolled back sends its end alone.
+//! **Late PREPAREs.** A transaction that was prepared while the slot was being created is sent only at its COMMIT PREPARED, after later commits and with its old positions. A PREPARE that ends at or before the stream's position is therefore buffered until its COMMIT PREPARED, and takes that end position. (An open branch that the server resends is recognized by its position.) A COMMIT PREPARED or ROLLBACK PREPARED that matches no known branch is ignored: a transaction that only locked rows sends no PREPARE, and one that was prepared before the slot existed and then rolled back sends only its end.
 //!
-//! **Changed keys.** An update that changes a row's key sends no cells that stayed in TOAST. Its row is to be filled from
-//! the old key's newest earlier write, which may live on another replica tablet; such a transaction goes out in chunks,
-//! and such a row at the head of one, when everything before it has gone out.
+//! **Changed keys.** An update that changes a row's key does not send unchanged TOAST values. They must be filled from the latest earlier write of the old key, which may be on another replica tablet. Such a transaction is emitted in chunks, and such a row starts a new chunk, so that everything before it has been emitted.
 //!
-//! **Copied tables.** The slot's own snapshot waits for every running and prepared transaction, so whatever the slot
-//! sends committed above it. A table that is copied again has a snapshot inside the stream: what committed at or below it
-//! is in the copy and is sent all the same. A branch's records must go out at its PREPARE, when the position of its COMMIT
-//! PREPARED, which decides that, is not known. So nothing is dropped here: the number of the transaction goes with its
-//! records, and the copy says which numbers it has ([`crate::record::Seen`]).
+//! **Copied tables.** The slot's own snapshot waits for every running and prepared transaction, so everything that the slot sends committed after it. The snapshot of a recopied table, however, is in the middle of the stream: transactions that committed at or before it are in the copy and are also sent. A branch's records must be emitted at its PREPARE, but the position of its COMMIT PREPARED, which decides whether it is in the copy, is not known yet. So nothing is dropped here: the records carry their XID, and the copy reports which XIDs it contains ([`crate::record::Seen`]).
 
 mod open;
 
 use super::gid::GidPattern;
 use super::marker::marker;
-use super::transaction::{KnownRelation, OpenTransaction, UntoldChange, begins_chunk};
-use super::tuple::{Shape, UnreadableChange};
+use super::transaction::{KnownRelation, OpenTransaction, UnreplicableChange, begins_chunk};
+use super::tuple::{TableLayout, UnreadableChange};
 use crate::limits::{BATCH_BYTES, CHECKPOINT_IDLE_MS, CHUNK_BYTES};
 use crate::planted::{Bug, planted};
 use crate::record::{
@@ -44,63 +32,61 @@ use pg_walstream::protocol::LogicalReplicationMessage as Message;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
-/// An open branch, found by its full gid.
+/// An open branch, keyed by its full gid.
 struct OpenBranch {
     transaction: SourceTransactionId,
     opened: OpId,
 }
 
-/// A PREPARE that came late and waits for its COMMIT PREPARED.
+/// A late PREPARE that waits for its COMMIT PREPARED.
 struct LatePrepare {
     transaction: OpenTransaction,
     prepared_at: HybridTime,
 }
 
-/// Where a change came from, as the frame around its message says.
+/// The origin of a change, from the frame that contains its message.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Change {
-    /// Its place in the WAL.
+    /// The change's position in the WAL.
     pub wal_at: u64,
-    /// Its sub-transaction, within a streamed block.
+    /// The change's subtransaction, within a streamed block.
     pub sub_xid: u32,
 }
 
-/// Assembles one connection's messages. Feed it in order; take what is ready with [`TransactionAssembler::poll`].
+/// Assembles one connection's messages. Feed them in order, and collect the results with [`TransactionAssembler::poll`].
 pub struct TransactionAssembler {
     name: String,
     stream: SourceTabletId,
     connection: u64,
     gids: GidPattern,
-    /// The highest end position that came in order: what ends at or below it came late or was taken before.
+    /// The highest end position that arrived in order. Anything that ends at or before it is late or a duplicate.
     position: u64,
     branches: HashMap<String, OpenBranch>,
     late: HashMap<String, LatePrepare>,
-    /// The transaction that is being sent whole, from its BEGIN to its end.
+    /// The non-streamed transaction that is being sent, from its BEGIN to its end.
     current: Option<OpenTransaction>,
     streamed: HashMap<u32, OpenTransaction>,
     /// The streamed transaction whose block is being sent.
     block: Option<u32>,
     /// Every relation that was sent.
     relations: HashMap<u32, KnownRelation>,
-    /// How many RELATION messages came.
-    told: u64,
-    /// Shapes that no record has said yet. The next branch says them: replica tablets fill unchanged cells by the names
-    /// of columns, across versions.
+    /// The number of RELATION messages received.
+    relation_messages: u64,
+    /// Schemas that have not been emitted as records yet. The next branch emits them, because replica tablets fill unchanged cells by column name, across versions.
     unsent_schemas: Vec<TableSchema>,
     batch: SourceBatch,
     head: OpId,
     /// The server's clock when a keepalive moved the position last.
-    moved_at: Option<HybridTime>,
-    /// Whether the server said since the last batch where it is: handed over even without news, because the age of its
-    /// last answer is the lag of a stream that carries nothing.
-    heard: bool,
+    advanced_at: Option<HybridTime>,
+    /// Whether a keepalive has arrived since the last batch. If so, even an empty batch is emitted, because the lag of an idle stream is the age of the server's last response.
+    got_keepalive: bool,
     ready: VecDeque<StreamEvent>,
-    /// Markers outside of ordinary transactions, since somebody asked.
+    /// The number of markers outside ordinary transactions since the count was last taken.
     ignored_markers: u64,
 }
 
 impl TransactionAssembler {
-    /// For a connection that resumes a stream. `connection` is a number that no other connection of the stream has.
+    /// Creates the assembler for a connection that resumes a stream. `connection` must be unique among the stream's connections.
     #[must_use]
     pub fn new(name: &str, gids: GidPattern, connection: u64, resume: &Resume) -> Self {
         let open = resume.open_branches.iter().map(|branch| {
@@ -120,18 +106,18 @@ impl TransactionAssembler {
             streamed: HashMap::new(),
             block: None,
             relations: HashMap::new(),
-            told: 0,
+            relation_messages: 0,
             unsent_schemas: Vec::new(),
             batch: SourceBatch { upto: resume.after, ..SourceBatch::default() },
             head: OpId::ZERO,
-            moved_at: None,
-            heard: false,
+            advanced_at: None,
+            got_keepalive: false,
             ready: VecDeque::new(),
             ignored_markers: 0,
         }
     }
 
-    /// What is ready, in order. With `flush`, also a batch that has room left.
+    /// Returns the next event that is ready. With `flush`, also returns a batch that is not full.
     pub fn poll(&mut self, flush: bool) -> Option<StreamEvent> {
         if self.ready.is_empty() && (flush || self.batch.bytes >= BATCH_BYTES) {
             self.flush();
@@ -139,54 +125,52 @@ impl TransactionAssembler {
         self.ready.pop_front()
     }
 
-    /// Whether a transaction is being sent before its end.
+    /// Whether a large transaction is being streamed before its end.
     #[must_use]
-    pub fn is_amid_large(&self) -> bool {
+    pub fn has_streamed_transaction(&self) -> bool {
         !self.streamed.is_empty()
     }
 
-    /// A keepalive: everything that ends at or below `end` has been sent. Positions of zero and ones going back are
-    /// ignored. From time to time it moves the position: only what is in the log is ever confirmed, and a server whose WAL
-    /// carries nothing for us must not keep it for us.
+    /// Handles a keepalive: everything that ends at or before `end` has been sent. Positions that are zero or go backward are ignored. Occasionally it advances the position, because only logged positions are confirmed, and a server must not retain WAL that has nothing for this stream.
     pub fn keepalive(&mut self, end: u64, sent_at: HybridTime) {
         self.batch.sent_at = self.batch.sent_at.max(sent_at);
-        let since = sent_at.micros().saturating_sub(self.moved_at.get_or_insert(sent_at).micros());
+        let since = sent_at.micros().saturating_sub(self.advanced_at.get_or_insert(sent_at).micros());
         let between = self.current.is_none() && self.block.is_none();
         if end > self.position && between && since >= CHECKPOINT_IDLE_MS * 1000 {
             self.advance(end);
-            self.moved_at = Some(sent_at);
+            self.advanced_at = Some(sent_at);
         }
         self.head = self.head.max(if end == 0 { OpId::ZERO } else { OpId::end_of_term(end) });
         self.batch.head = self.head;
-        self.heard = true;
+        self.got_keepalive = true;
     }
 
-    /// The shape of a relation from here on: the answer to a RELATION message.
-    pub fn relation(&mut self, relation: u32, shape: Arc<Shape>) {
-        if !self.unsent_schemas.contains(&shape.schema) {
-            self.unsent_schemas.push(shape.schema.clone());
+    /// Sets a relation's layout from now on, in response to a RELATION message.
+    pub fn relation(&mut self, relation: u32, layout: Arc<TableLayout>) {
+        if !self.unsent_schemas.contains(&layout.schema) {
+            self.unsent_schemas.push(layout.schema.clone());
         }
-        self.learn(relation, Some(shape));
+        self.store_relation(relation, Some(layout));
     }
 
-    /// A relation that is not replicated: its changes are left out.
+    /// Marks a relation as not replicated, so that its changes are ignored.
     pub fn exclude(&mut self, relation: u32) {
-        self.learn(relation, None);
+        self.store_relation(relation, None);
     }
 
-    fn learn(&mut self, relation: u32, shape: Option<Arc<Shape>>) {
+    fn store_relation(&mut self, relation: u32, layout: Option<Arc<TableLayout>>) {
         let relations = match self.block.and_then(|xid| self.streamed.get_mut(&xid)) {
             Some(transaction) => &mut transaction.relations,
             None => &mut self.relations,
         };
-        self.told += 1;
-        relations.insert(relation, KnownRelation { number: self.told, shape });
+        self.relation_messages += 1;
+        relations.insert(relation, KnownRelation { sequence: self.relation_messages, layout });
     }
 
-    /// The next message; a RELATION is answered with [`TransactionAssembler::relation`] instead.
+    /// Handles the next message. For a RELATION message, call [`TransactionAssembler::relation`] instead.
     ///
     /// # Errors
-    /// What does not fit what came before: the stream must stop.
+    /// The message is inconsistent with earlier ones. The stream must stop.
     pub fn message(&mut self, change: Change, sent_at: HybridTime, message: Message) -> Result<(), String> {
         self.batch.sent_at = self.batch.sent_at.max(sent_at);
         match message {
@@ -208,13 +192,13 @@ impl TransactionAssembler {
                 Ok(())
             }
             Message::StreamStart { xid, .. } => {
-                self.check_none_begun(xid)?;
+                self.check_none_open(xid)?;
                 self.streamed.entry(xid).or_insert_with(|| OpenTransaction::new(xid));
                 self.block = Some(xid);
                 Ok(())
             }
             Message::StreamStop => {
-                // Between its blocks a transaction takes no memory, however many are under way.
+                // A transaction's writes use no memory between its blocks, however many transactions are in progress.
                 if let Some(mut transaction) = self.block.take().and_then(|xid| self.streamed.remove(&xid)) {
                     self.stage(&mut transaction);
                     self.streamed.insert(transaction.xid(), transaction);
@@ -240,46 +224,44 @@ impl TransactionAssembler {
                 Ok(())
             }
             Message::Insert { relation_id, tuple } => {
-                let Some(shape) = self.shape(relation_id)? else { return Ok(()) };
-                let place = (change.wal_at, self.transaction(&shape)?.nth_from(change.wal_at));
-                match shape.insert(tuple, &self.name, place) {
-                    Ok(inserted) => self.write(change.sub_xid, &shape, inserted, None),
-                    Err(cause) => self.leave_out(change.sub_xid, &shape, cause),
+                let Some(layout) = self.layout(relation_id)? else { return Ok(()) };
+                let origin = (change.wal_at, self.transaction(&layout)?.next_ordinal(change.wal_at));
+                match layout.insert(tuple, &self.name, origin) {
+                    Ok(inserted) => self.write(change.sub_xid, &layout, inserted, None),
+                    Err(cause) => self.leave_out(change.sub_xid, &layout, cause),
                 }
             }
             Message::Update { relation_id, old_tuple, new_tuple, .. } => {
-                let Some(shape) = self.shape(relation_id)? else { return Ok(()) };
-                let place = (change.wal_at, 0);
-                let (old, key, op) = match shape.update(old_tuple, new_tuple, &self.name, place) {
+                let Some(layout) = self.layout(relation_id)? else { return Ok(()) };
+                let origin = (change.wal_at, 0);
+                let (old, key, op) = match layout.update(old_tuple, new_tuple, &self.name, origin) {
                     Ok(updated) => updated,
-                    Err(cause) => return self.leave_out(change.sub_xid, &shape, cause),
+                    Err(cause) => return self.leave_out(change.sub_xid, &layout, cause),
                 };
-                // The new row comes first: what did not change is filled from the old key's newest earlier write, and
-                // that must not be this update's own delete. Not so a row without a key, which is sent whole: its old one
-                // may hold what is unique on the replica.
+                // The new row comes first: its unchanged values are filled from the old key's latest earlier write, which must not be this update's own delete. A row without a key is the exception. It is sent in full, and its old version may contain a value that is unique on the replica.
                 let (first, second) = match old {
-                    Some((removed, gone @ WriteOp::Remove(_))) => ((removed, gone), Some((key, op))),
+                    Some((removed, removal @ WriteOp::Remove(_))) => ((removed, removal), Some((key, op))),
                     old => ((key, op), old),
                 };
-                self.write(change.sub_xid, &shape, first, second)
+                self.write(change.sub_xid, &layout, first, second)
             }
             Message::Delete { relation_id, old_tuple, .. } => {
-                let Some(shape) = self.shape(relation_id)? else { return Ok(()) };
-                match shape.delete(old_tuple, &self.name) {
-                    Ok(deleted) => self.write(change.sub_xid, &shape, deleted, None),
-                    Err(cause) => self.leave_out(change.sub_xid, &shape, cause),
+                let Some(layout) = self.layout(relation_id)? else { return Ok(()) };
+                match layout.delete(old_tuple, &self.name) {
+                    Ok(deleted) => self.write(change.sub_xid, &layout, deleted, None),
+                    Err(cause) => self.leave_out(change.sub_xid, &layout, cause),
                 }
             }
             Message::Truncate { relation_ids, .. } => {
                 for relation in relation_ids {
-                    let Some(shape) = self.shape(relation)? else { continue };
-                    self.write(change.sub_xid, &shape, (Key::default(), WriteOp::Truncate), None)?;
+                    let Some(layout) = self.layout(relation)? else { continue };
+                    self.write(change.sub_xid, &layout, (Key::default(), WriteOp::Truncate), None)?;
                 }
                 Ok(())
             }
             Message::Message { flags, prefix, content, .. } => {
                 if let Some(marker) = marker(&prefix, &content) {
-                    self.mark(marker, flags & 1 == 1);
+                    self.add_marker(marker, flags & 1 == 1);
                 }
                 Ok(())
             }
@@ -287,71 +269,69 @@ impl TransactionAssembler {
         }
     }
 
-    fn mark(&mut self, marker: Marker, is_transactional: bool) {
-        match self.being_sent().filter(|_| is_transactional) {
+    fn add_marker(&mut self, marker: Marker, is_transactional: bool) {
+        match self.active_transaction().filter(|_| is_transactional) {
             Some(transaction) => transaction.markers.push(marker),
             None => self.ignored_markers += 1,
         }
     }
 
-    /// How many markers came outside of ordinary transactions since the last call.
+    /// Returns how many markers arrived outside ordinary transactions since the last call.
     pub fn take_ignored_markers(&mut self) -> u64 {
         std::mem::take(&mut self.ignored_markers)
     }
 
     fn begin(&mut self, xid: u32) -> Result<(), String> {
-        self.check_none_begun(xid)?;
+        self.check_none_open(xid)?;
         self.current = Some(OpenTransaction::new(xid));
         Ok(())
     }
 
-    fn check_none_begun(&self, xid: u32) -> Result<(), String> {
+    fn check_none_open(&self, xid: u32) -> Result<(), String> {
         match (&self.current, self.block) {
             (None, None) => Ok(()),
             _ => Err(format!("transaction {xid} begins inside another one")),
         }
     }
 
-    /// Writes, perhaps with another one of the same row. The two stay in one chunk: a replica that carries out one chunk and then
-    /// the next would have the row under both keys in between, or under none.
+    /// Adds a write, and optionally a second one for the same row. Both stay in one chunk: otherwise a replica that applies chunk by chunk would briefly have the row under both keys, or under neither.
     fn write(
         &mut self,
         sub_xid: u32,
-        shape: &Arc<Shape>,
+        layout: &Arc<TableLayout>,
         (key, op): (Key, WriteOp),
-        with: Option<(Key, WriteOp)>,
+        second: Option<(Key, WriteOp)>,
     ) -> Result<(), String> {
         let in_block = self.block.is_some();
         let connection = self.connection;
-        let transaction = self.transaction(shape)?;
+        let transaction = self.transaction(layout)?;
         let sub_xid = if in_block { sub_xid } else { transaction.xid() };
         let before = if begins_chunk(&op) { transaction.take_chunks(connection) } else { Vec::new() };
-        transaction.push(sub_xid, shape, key, op);
-        if let Some((key, op)) = with {
-            transaction.push(sub_xid, shape, key, op);
+        transaction.push(sub_xid, layout, key, op);
+        if let Some((key, op)) = second {
+            transaction.push(sub_xid, layout, key, op);
         }
         let after = if transaction.bytes() >= CHUNK_BYTES { transaction.take_chunks(connection) } else { Vec::new() };
-        self.hand_over(before);
-        self.hand_over(after);
+        self.emit_chunks(before);
+        self.emit_chunks(after);
         Ok(())
     }
 
-    /// A change cannot be told. Whether its transaction goes on without it is asked at its end: see [`TransactionAssembler::left_out`].
-    fn leave_out(&mut self, sub_xid: u32, shape: &Shape, unreadable: UnreadableChange) -> Result<(), String> {
+    /// Records an unreplicable change. Whether its transaction may continue without it is decided at its end. See [`TransactionAssembler::left_out`].
+    fn leave_out(&mut self, sub_xid: u32, layout: &TableLayout, unreadable: UnreadableChange) -> Result<(), String> {
         let in_block = self.block.is_some();
-        let transaction = self.transaction(shape)?;
+        let transaction = self.transaction(layout)?;
         let sub_xid = if in_block { sub_xid } else { transaction.xid() };
-        let table = shape.schema.name.clone();
+        let table = layout.schema.name.clone();
         let message = format!("{table}: {}", unreadable.cause.message);
         let cause = unreadable.cause.with_message(message);
-        transaction.leave_out(sub_xid, UntoldChange { cause, table, is_of_row: unreadable.is_of_row });
+        transaction.leave_out(sub_xid, UnreplicableChange { cause, table, is_row_specific: unreadable.is_row_specific });
         Ok(())
     }
 
-    /// What a transaction lacks that ends with this message, and where it ends; no position where it is only prepared. Nothing of
-    /// one that was taken before.
+    /// Returns the unreplicable changes of the transaction that this message ends, each with the end position (`None` for a PREPARE). Returns nothing for a commit that was already processed.
     #[must_use]
-    pub fn left_out(&self, message: &Message) -> Vec<(UntoldChange, Option<OpId>)> {
+    pub fn left_out(&self, message: &Message) -> Vec<(UnreplicableChange, Option<OpId>)> {
         let (transaction, end, is_prepared) = match message {
             Message::Commit { end_lsn, .. } => (self.current.as_ref(), *end_lsn, false),
             Message::Prepare { end_lsn, .. } => (self.current.as_ref(), *end_lsn, true),
@@ -359,19 +339,19 @@ impl TransactionAssembler {
             Message::StreamPrepare { xid, end_lsn, .. } => (self.streamed.get(xid), *end_lsn, true),
             _ => return Vec::new(),
         };
-        // A PREPARE that comes late is taken at its COMMIT PREPARED.
-        let comes = end > self.position || is_prepared;
+        // A late PREPARE is processed at its COMMIT PREPARED.
+        let is_new = end > self.position || is_prepared;
         let at = (!is_prepared).then(|| OpId::end_of_term(end));
-        let left_out = transaction.filter(|_| comes).into_iter().flat_map(OpenTransaction::left_out);
+        let left_out = transaction.filter(|_| is_new).into_iter().flat_map(OpenTransaction::left_out);
         left_out.map(|left_out| (left_out.clone(), at)).collect()
     }
 
-    /// The transaction that a change belongs to.
-    fn transaction(&mut self, shape: &Shape) -> Result<&mut OpenTransaction, String> {
-        self.being_sent().ok_or_else(|| format!("a change of {} outside a transaction", shape.schema.name))
+    /// Returns the transaction that a change belongs to.
+    fn transaction(&mut self, layout: &TableLayout) -> Result<&mut OpenTransaction, String> {
+        self.active_transaction().ok_or_else(|| format!("a change of {} outside a transaction", layout.schema.name))
     }
 
-    fn being_sent(&mut self) -> Option<&mut OpenTransaction> {
+    fn active_transaction(&mut self) -> Option<&mut OpenTransaction> {
         match self.block {
             Some(xid) => self.streamed.get_mut(&xid),
             None => self.current.as_mut(),
@@ -389,13 +369,13 @@ impl TransactionAssembler {
         };
         let markers = std::mem::take(&mut transaction.markers);
         if !transaction.is_empty() || !markers.is_empty() {
-            let mut index = self.branch(transaction, end, &id, None, None)?;
+            let mut index = self.push_branch(transaction, end, &id, None, None)?;
             for marker in markers {
                 self.batch.records.push((OpId::new(end, index), Record::Marked { transaction: id.clone(), marker }));
                 self.batch.bytes += RECORD_BYTES;
                 index += 1;
             }
-            // It ends its own branch: one that is never said to have ended is never forgotten.
+            // The Commit record names its own branch, because a branch that is never reported as ended is never garbage-collected.
             let branch = Some(BranchId { stream: self.stream, opened: OpId::new(end, 1) });
             let commit = Record::Commit { transaction: id, branch, time, involved };
             self.batch.records.push((OpId::new(end, index), commit));
@@ -406,8 +386,8 @@ impl TransactionAssembler {
 
     fn prepare(&mut self, transaction: OpenTransaction, end: u64, time: HybridTime, gid: String) -> Result<(), String> {
         if end <= self.position {
-            let taken = self.branches.get(&gid).is_some_and(|open| open.opened.term == end);
-            if taken || planted(Bug::LatePrepareDropped) {
+            let is_duplicate = self.branches.get(&gid).is_some_and(|open| open.opened.term == end);
+            if is_duplicate || planted(Bug::LatePrepareDropped) {
                 self.discard(&transaction);
             } else {
                 self.late.insert(gid, LatePrepare { transaction, prepared_at: time });
@@ -415,7 +395,7 @@ impl TransactionAssembler {
             return Ok(());
         }
         let id = SourceTransactionId::first(self.gids.transaction(&gid).as_bytes());
-        self.branch(transaction, end, &id, Some(time), Some(&gid))?;
+        self.push_branch(transaction, end, &id, Some(time), Some(&gid))?;
         self.branches.insert(gid, OpenBranch { transaction: id, opened: OpId::new(end, 1) });
         self.advance(end);
         Ok(())
@@ -430,7 +410,7 @@ impl TransactionAssembler {
         let ended = match (late, self.branches.remove(gid)) {
             (Some(late), _) => {
                 let id = SourceTransactionId::first(self.gids.transaction(gid).as_bytes());
-                let index = self.branch(late.transaction, end, &id, Some(late.prepared_at), Some(gid))?;
+                let index = self.push_branch(late.transaction, end, &id, Some(late.prepared_at), Some(gid))?;
                 Some((id, OpId::new(end, 1), index))
             }
             (None, Some(open)) => Some((open.transaction, open.opened, 1)),
@@ -458,8 +438,8 @@ impl TransactionAssembler {
         self.advance(end);
     }
 
-    /// Puts a branch's writes and its Applying record into the batch, and answers the index after it.
-    fn branch(
+    /// Adds a branch's writes and its Applying record to the batch, and returns the next index.
+    fn push_branch(
         &mut self,
         mut transaction: OpenTransaction,
         end: u64,
@@ -470,18 +450,17 @@ impl TransactionAssembler {
         self.ignored_markers += transaction.markers.len() as u64;
         if transaction.is_staged() {
             self.stage(&mut transaction);
-            // What a batch adopts is taken before its records. Those before this branch may be of another one of the same
-            // transaction, whose writes are not this one's.
+            // A batch's adopted chunks are processed before its records. Earlier records may belong to another branch of the same transaction, whose writes must not be counted for this one.
             if !self.batch.records.is_empty() {
                 self.flush();
             }
         }
-        let said = self.unsent_schemas.drain(..).map(|schema| (OpId::new(end, 0), Record::Schema(schema)));
-        self.batch.records.extend(said);
+        let schemas = self.unsent_schemas.drain(..).map(|schema| (OpId::new(end, 0), Record::Schema(schema)));
+        self.batch.records.extend(schemas);
         let xid = transaction.xid();
         let ended = transaction.end(end, self.connection, id.clone());
         if ended.adopted.is_none() {
-            self.batch.numbers.push((OpId::new(end, 1), xid));
+            self.batch.xids.push((OpId::new(end, 1), xid));
         }
         let writes = ended.writes.into_iter();
         self.batch.records.extend(writes.map(|write| (write.at, Record::Write { transaction: id.clone(), write })));
@@ -493,18 +472,18 @@ impl TransactionAssembler {
         Ok(ended.next_index + 1)
     }
 
-    /// Hands a transaction's writes over in chunks, behind everything that ended before.
+    /// Emits a transaction's writes as chunks, after everything that ended earlier.
     fn stage(&mut self, transaction: &mut OpenTransaction) {
         let chunks = transaction.take_chunks(self.connection);
-        self.hand_over(chunks);
+        self.emit_chunks(chunks);
     }
 
-    /// It was rolled back, or it was taken before: what was handed over of it is not to wait for its end.
+    /// Drops the emitted chunks of a transaction that was rolled back or is a duplicate, so that they do not wait for its end.
     fn discard(&mut self, transaction: &OpenTransaction) {
         self.ready.extend(transaction.dropped(self.connection).map(StreamEvent::Dropped));
     }
 
-    fn hand_over(&mut self, chunks: Vec<StagedChunk>) {
+    fn emit_chunks(&mut self, chunks: Vec<StagedChunk>) {
         if !chunks.is_empty() {
             self.flush();
             self.ready.extend(chunks.into_iter().map(StreamEvent::Chunk));
@@ -517,13 +496,13 @@ impl TransactionAssembler {
         self.batch.bytes += RECORD_BYTES;
     }
 
-    /// Closes the batch if it says anything.
+    /// Emits the current batch if it has anything to report.
     fn flush(&mut self) {
         let upto = self.batch.upto;
         if self.batch.head < upto {
             self.batch.head = OpId::ZERO;
         }
-        if self.batch.bytes > 0 || std::mem::take(&mut self.heard) {
+        if self.batch.bytes > 0 || std::mem::take(&mut self.got_keepalive) {
             let next = SourceBatch { upto, ..SourceBatch::default() };
             self.ready.push_back(StreamEvent::Batch(std::mem::replace(&mut self.batch, next)));
         }
@@ -533,29 +512,29 @@ impl TransactionAssembler {
         self.current.take().ok_or_else(|| format!("{what} without a transaction"))
     }
 
-    /// The server may not say again what it told this transaction of relations, after a PREPARE as after a COMMIT.
+    /// Removes a streamed transaction and merges its relations into the connection's, because the server may not resend them after a PREPARE or COMMIT.
     fn take_streamed(&mut self, xid: u32, what: &str) -> Result<OpenTransaction, String> {
         let mut transaction =
             self.streamed.remove(&xid).ok_or_else(|| format!("{what} of transaction {xid}, which never began"))?;
-        // Another transaction may have been told of a relation since, as it is by now.
-        for (relation, told) in transaction.relations.drain() {
-            let held = self.relations.entry(relation).or_insert_with(|| told.clone());
-            if held.number < told.number {
-                *held = told;
+        // Another transaction may have received a newer description of the relation since.
+        for (relation, known) in transaction.relations.drain() {
+            let current = self.relations.entry(relation).or_insert_with(|| known.clone());
+            if current.sequence < known.sequence {
+                *current = known;
             }
         }
         Ok(transaction)
     }
 
-    fn shape(&self, relation: u32) -> Result<Option<Arc<Shape>>, String> {
+    fn layout(&self, relation: u32) -> Result<Option<Arc<TableLayout>>, String> {
         let own = self.block.and_then(|xid| self.streamed.get(&xid)).and_then(|t| t.relations.get(&relation));
-        let told = own.or_else(|| self.relations.get(&relation));
-        let told = told.ok_or_else(|| format!("a change of relation {relation}, whose columns were never sent"))?;
-        Ok(told.shape.clone())
+        let known = own.or_else(|| self.relations.get(&relation));
+        let known = known.ok_or_else(|| format!("a change of relation {relation}, whose columns were never sent"))?;
+        Ok(known.layout.clone())
     }
 }
 
-/// Bytes that a record without a row takes, about.
+/// The approximate size of a record without a row.
 const RECORD_BYTES: usize = 96;
 
 #[cfg(test)]

@@ -1,56 +1,50 @@
-//! Texts with bytes that stand for no character. A database of one byte a character (WIN1252, say) takes any byte, and the server
-//! refuses to say those as UTF-8 that its encoding gives no meaning: there a stream ends with an error, at every attempt, and so
-//! does a copy.
+//! Handles text with bytes that map to no character. A database with a single-byte encoding such as WIN1252 accepts any byte, but the server refuses to convert undefined ones to UTF-8. A stream or copy then fails at the same point on every attempt.
 //!
-//! So from the first such error on, texts come as they are stored, and are put into UTF-8 here: as the server does it, and a byte
-//! without a meaning as the control character of its number, as browsers do.
+//! After the first such error, text is therefore read in the database's encoding and converted to UTF-8 here. The conversion matches the server's, except that an undefined byte becomes the control character with the same code, as in browsers.
 
 use crate::postgres::{Failure, Sql, Target, literal};
 use crate::source::SourceError;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// What each byte from 128 on stands for.
+/// The character for each byte from 128 up.
 #[derive(Clone, Debug)]
 pub struct Charset(Vec<String>);
 
-/// Whether a server gave up because UTF-8 lacks a character.
+/// Whether the server failed because a character has no equivalent in UTF-8.
 #[must_use]
 pub fn is_unencodable(failure: &Failure) -> bool {
     failure.code == "22P05"
 }
 
-/// What is to be done where a text cannot be said in UTF-8 and is not put into it here.
+/// The remedy for text that neither the server nor this module can convert to UTF-8.
 pub const ENCODING_REMEDY: &str =
     "a text of this database has a character that UTF-8 lacks: correct that row, or leave its table out";
 
 impl Charset {
-    /// The server's, where texts are to come as they are stored.
-    ///
-    /// # Errors
-    /// What the server said, or that it has more than one byte a character.
-    pub async fn of(target: &Target, sql: &mut Sql) -> Result<Option<Self>, SourceError> {
-        if !target.is_read_raw() {
+    /// Loads the server's character set. Returns `None` unless text is to be read unconverted and the encoding is single-byte.
+    pub async fn load(target: &Target, sql: &mut Sql) -> Result<Option<Self>, SourceError> {
+        if !target.reads_raw_text() {
             return Ok(None);
         }
-        let at = |failure: Failure| failure.at(&target.label());
+        let to_error = |failure: Failure| failure.to_source_error(&target.label());
         let encoding = "SELECT CASE pg_catalog.pg_encoding_max_length(d.encoding) WHEN 1 THEN pg_catalog.pg_encoding_to_char(d.encoding) END
              FROM pg_catalog.pg_database d WHERE d.datname = pg_catalog.current_database()";
-        let Some(encoding) = sql.text(encoding).await.map_err(at)? else { return Ok(None) };
+        let Some(encoding) = sql.text(encoding).await.map_err(to_error)? else { return Ok(None) };
         let mut characters = Vec::with_capacity(128);
         for byte in 128..=u8::MAX {
-            let question = format!("SELECT pg_catalog.convert_from('\\x{byte:02x}', {})", literal(&encoding));
-            characters.push(match sql.text(&question).await {
+            let query = format!("SELECT pg_catalog.convert_from('\\x{byte:02x}', {})", literal(&encoding));
+            characters.push(match sql.text(&query).await {
                 Ok(character) => character.unwrap_or_default(),
                 Err(failure) if failure.code.starts_with("22") => char::from(byte).to_string(),
-                Err(failure) => return Err(at(failure)),
+                Err(failure) => return Err(to_error(failure)),
             });
         }
         Ok(Some(Self(characters)))
     }
 
-    /// A text in UTF-8.
+    /// Converts text to UTF-8.
     #[must_use]
-    pub fn text(&self, stored: Bytes) -> Bytes {
+    pub fn convert_text(&self, stored: Bytes) -> Bytes {
         if stored.is_ascii() {
             return stored;
         }
@@ -64,48 +58,47 @@ impl Charset {
         text.freeze()
     }
 
-    /// A message of pgoutput with its texts in UTF-8; as it is where it is no such message. Within a streamed block it carries the
-    /// number of its sub-transaction.
+    /// Converts the text in a pgoutput message to UTF-8. Other or malformed messages are returned unchanged. Within a streamed block (`in_block`), a message also carries the XID of its subtransaction.
     #[must_use]
-    pub fn message(&self, message: Bytes, in_block: bool) -> Bytes {
+    pub fn convert_message(&self, message: Bytes, in_block: bool) -> Bytes {
         if message.is_ascii() {
             return message;
         }
-        self.retold(message.clone(), in_block).unwrap_or(message)
+        self.try_convert_message(message.clone(), in_block).unwrap_or(message)
     }
 
-    fn retold(&self, mut from: Bytes, in_block: bool) -> Option<Bytes> {
+    fn try_convert_message(&self, mut from: Bytes, in_block: bool) -> Option<Bytes> {
         let mut out = BytesMut::with_capacity(from.len() * 2);
         let kind = *from.first()?;
         let head = if in_block { 9 } else { 5 };
         match kind {
             b'R' | b'Y' => {
-                take(&mut from, &mut out, head)?;
-                self.name(&mut from, &mut out)?;
-                self.name(&mut from, &mut out)?;
+                copy_bytes(&mut from, &mut out, head)?;
+                self.convert_name(&mut from, &mut out)?;
+                self.convert_name(&mut from, &mut out)?;
                 if kind == b'R' {
                     let columns = from.get(1..3)?.try_into().map(u16::from_be_bytes).ok()?;
-                    take(&mut from, &mut out, 3)?;
+                    copy_bytes(&mut from, &mut out, 3)?;
                     for _ in 0..columns {
-                        take(&mut from, &mut out, 1)?;
-                        self.name(&mut from, &mut out)?;
-                        take(&mut from, &mut out, 8)?;
+                        copy_bytes(&mut from, &mut out, 1)?;
+                        self.convert_name(&mut from, &mut out)?;
+                        copy_bytes(&mut from, &mut out, 8)?;
                     }
                 }
             }
             b'I' | b'U' | b'D' => {
-                take(&mut from, &mut out, head)?;
+                copy_bytes(&mut from, &mut out, head)?;
                 while from.has_remaining() {
                     let columns = from.get(1..3)?.try_into().map(u16::from_be_bytes).ok()?;
-                    take(&mut from, &mut out, 3)?;
+                    copy_bytes(&mut from, &mut out, 3)?;
                     for _ in 0..columns {
                         let is_text = *from.first()? == b't';
-                        take(&mut from, &mut out, 1)?;
+                        copy_bytes(&mut from, &mut out, 1)?;
                         if is_text {
                             let length = from.get(..4)?.try_into().map(u32::from_be_bytes).ok()? as usize;
                             let stored = from.get(4..length.checked_add(4)?).map(|text| from.slice_ref(text))?;
                             from.advance(4 + length);
-                            let text = self.text(stored);
+                            let text = self.convert_text(stored);
                             out.put_u32(u32::try_from(text.len()).ok()?);
                             out.put_slice(&text);
                         }
@@ -117,15 +110,15 @@ impl Charset {
         Some(out.freeze())
     }
 
-    fn name(&self, from: &mut Bytes, out: &mut BytesMut) -> Option<()> {
+    fn convert_name(&self, from: &mut Bytes, out: &mut BytesMut) -> Option<()> {
         let end = from.iter().position(|byte| *byte == 0)?;
-        out.put_slice(&self.text(from.split_to(end)));
-        take(from, out, 1)
+        out.put_slice(&self.convert_text(from.split_to(end)));
+        copy_bytes(from, out, 1)
     }
 }
 
-/// Takes bytes over as they are.
-fn take(from: &mut Bytes, out: &mut BytesMut, count: usize) -> Option<()> {
+/// Copies bytes unchanged.
+fn copy_bytes(from: &mut Bytes, out: &mut BytesMut, count: usize) -> Option<()> {
     out.put_slice(from.get(..count)?);
     from.advance(count);
     Some(())
@@ -142,26 +135,26 @@ mod tests {
     }
 
     #[test]
-    fn a_byte_without_a_meaning_is_a_control_character() {
-        assert_eq!(charset().text(Bytes::from_static(b"a\x80\x81\xe4")), "a€\u{81}ä".as_bytes());
+    fn an_undefined_byte_becomes_a_control_character() {
+        assert_eq!(charset().convert_text(Bytes::from_static(b"a\x80\x81\xe4")), "a€\u{81}ä".as_bytes());
     }
 
     #[test]
-    fn messages_are_told_again_in_utf8() {
+    fn messages_are_converted_to_utf8() {
         let row = |text: &[u8]| {
             let tuple = |kind: u8| [&[kind, 0, 3, b'n', b't', 0, 0, 0, text.len() as u8], text, b"u"].concat();
             [b"U\0\0\0\x07".to_vec(), tuple(b'O'), tuple(b'N')].concat()
         };
-        assert_eq!(charset().message(row(b"\x80\xe4").into(), false), row("€ä".as_bytes()));
+        assert_eq!(charset().convert_message(row(b"\x80\xe4").into(), false), row("€ä".as_bytes()));
         let relation = |name: &[u8]| {
             [&b"R\0\0\0\x09\0\0\0\x07shop\0"[..], name, b"\0d\0\x01\x01", name, b"\0\0\0\0\x19\xff\xff\xff\xff"]
                 .concat()
         };
-        assert_eq!(charset().message(relation(b"Stra\xdfe").into(), true), relation("Straße".as_bytes()));
-        for cut in
+        assert_eq!(charset().convert_message(relation(b"Stra\xdfe").into(), true), relation("Straße".as_bytes()));
+        for malformed in
             [Bytes::from_static(b"I\0\0\0\xff"), Bytes::from_static(b"I\0\0\0\x07N\0\x01t\0\0\0\xff\x80"), "Mä".into()]
         {
-            assert_eq!(charset().message(cut.clone(), false), cut);
+            assert_eq!(charset().convert_message(malformed.clone(), false), malformed);
         }
     }
 }

@@ -1,15 +1,15 @@
-//! Picks the ends of transactions out of a stream's messages, exactly those that the server would send again.
+//! Tracks the transaction ends in a stream's messages: exactly those that the server would send again.
 
 use super::frame::time;
 use crate::record::LastCommit;
 use pg_walstream::protocol::LogicalReplicationMessage as Message;
 use std::collections::{HashMap, VecDeque};
 
-/// The end of a transaction, if that is what the message is. The COMMIT message lacks the XID: it is that of `begun`.
+/// Returns the end of a transaction, if the message is one. A COMMIT message has no XID, so `begin_xid` is used.
 #[must_use]
-pub fn end_of(message: &Message, begun: u32) -> Option<LastCommit> {
+pub fn end_of(message: &Message, begin_xid: u32) -> Option<LastCommit> {
     let (end, xid, at) = match *message {
-        Message::Commit { end_lsn, timestamp, .. } => (end_lsn, begun, timestamp),
+        Message::Commit { end_lsn, timestamp, .. } => (end_lsn, begin_xid, timestamp),
         Message::StreamCommit { end_lsn, xid, timestamp, .. }
         | Message::Prepare { end_lsn, xid, timestamp, .. }
         | Message::StreamPrepare { end_lsn, xid, timestamp, .. }
@@ -23,19 +23,18 @@ pub fn end_of(message: &Message, begun: u32) -> Option<LastCommit> {
 }
 
 pub struct CommitWatch {
-    /// What ends at or below this position was seen before.
+    /// Transactions that end at or before this position were already seen.
     position: u64,
     /// The transaction that is being sent.
     current: u32,
-    /// For each streamed transaction, its subtransactions that have sent something. If none is left at its commit, the
-    /// server sends it only when it happens to stream it.
+    /// For each streamed transaction, the subtransactions that have sent changes. If none remain at its commit, the server sends the transaction only if it happens to stream it.
     streamed: HashMap<u32, Vec<u32>>,
     /// Ends that no batch has covered yet, in order.
     ends: VecDeque<LastCommit>,
 }
 
 impl CommitWatch {
-    /// For a stream that resumes after `position`, with the last commit that the log has.
+    /// Creates the watch for a stream that resumes after `position`. `logged` is the last commit in the transaction log.
     #[must_use]
     pub fn new(position: u64, logged: Option<LastCommit>) -> Self {
         let ends = logged.is_none().then_some(LastCommit::unknown_upto(position)).into_iter().collect();
@@ -79,7 +78,7 @@ impl CommitWatch {
         }
     }
 
-    /// The last end at or below a position, unless an earlier call has returned it.
+    /// Returns the last end at or before `position`, unless an earlier call returned it.
     pub fn take_upto(&mut self, position: u64) -> Option<LastCommit> {
         let covered = self.ends.partition_point(|ended| ended.end <= position);
         self.ends.drain(..covered).next_back()

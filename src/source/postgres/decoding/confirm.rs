@@ -1,28 +1,26 @@
-//! What a PostgreSQL server may be told to forget, pure.
+//! Determines the position that may be confirmed to a PostgreSQL server. Pure.
 
 use crate::planted::{Bug, planted};
 use crate::record::{OpId, SourceBatch};
 
-/// How far a connection is: what was handed over, what of it is acknowledged. Only end positions are ever told, because a
-/// transaction that begins below one is not sent again, and only what is acknowledged: so the log holds every position that
-/// a slot has, and whoever finds the slot ahead of the log holds an older log (see `ServerFacts::can_resume`).
+/// Tracks what a connection has delivered and how much of that is acknowledged. Only end positions are confirmed, because a transaction that begins before one is not sent again. Only acknowledged positions are confirmed, so the transaction log covers every position of the slot, and a slot that is ahead of it means that the log is outdated (see `ServerInfo::check_resumable`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Confirmable {
-    /// How far the stream was known to have come when the last batch was handed over.
+pub struct ConfirmTracker {
+    /// The furthest position that the stream was known to have reached when the last batch was delivered.
     head: OpId,
-    /// The end of what was handed over.
-    last: OpId,
+    /// The end of the delivered batches.
+    delivered: OpId,
     acknowledged: OpId,
 }
 
-impl Confirmable {
-    /// A batch was handed over.
-    pub fn handed_over(&mut self, batch: &SourceBatch) {
+impl ConfirmTracker {
+    /// Records that a batch was delivered.
+    pub fn on_delivered(&mut self, batch: &SourceBatch) {
         self.head = self.head.max(batch.head);
-        self.last = self.last.max(batch.upto);
+        self.delivered = self.delivered.max(batch.upto);
     }
 
-    /// Everything at or below this position is durable at the replica and in the log.
+    /// Records that everything up to this position is durable on the replica and in the transaction log.
     pub fn acknowledge(&mut self, upto: OpId) {
         self.acknowledged = self.acknowledged.max(upto);
     }
@@ -33,15 +31,15 @@ impl Confirmable {
         self.acknowledged
     }
 
-    /// Up to where nothing is on its way any more: what was handed over is acknowledged, and nothing else lay there.
+    /// Returns the position up to which nothing is in flight: all delivered batches are acknowledged, and the WAL had nothing else up to there.
     #[must_use]
-    pub fn taken(&self) -> Option<OpId> {
-        (self.acknowledged >= self.last).then_some(self.head)
+    pub fn processed(&self) -> Option<OpId> {
+        (self.acknowledged >= self.delivered).then_some(self.head)
     }
 
-    /// Up to where the server may forget. `None` while there is nothing to say.
+    /// Returns the position to confirm to the server, or `None` if there is none yet.
     #[must_use]
-    pub fn confirm(&self) -> Option<u64> {
+    pub fn confirmable(&self) -> Option<u64> {
         if planted(Bug::KeepaliveConfirms) {
             return Some(self.acknowledged.term.max(self.head.term));
         }
@@ -60,16 +58,16 @@ mod tests {
             head: OpId::end_of_term(head),
             ..SourceBatch::default()
         };
-        let mut told = Confirmable::default();
-        told.handed_over(&batch(20, 0));
-        told.handed_over(&batch(30, 40));
-        assert_eq!((told.confirm(), told.taken()), (None, None));
-        told.acknowledge(OpId::end_of_term(20));
-        assert_eq!(told.confirm(), Some(20));
-        told.acknowledge(OpId::end_of_term(30));
-        assert_eq!(told.confirm(), Some(30), "the log does not hold the keepalive at 40");
-        assert_eq!(told.taken(), Some(OpId::end_of_term(40)), "but everything up to there");
-        told.acknowledge(OpId::new(30, 2));
-        assert_eq!(told.acknowledged(), OpId::end_of_term(30));
+        let mut tracker = ConfirmTracker::default();
+        tracker.on_delivered(&batch(20, 0));
+        tracker.on_delivered(&batch(30, 40));
+        assert_eq!((tracker.confirmable(), tracker.processed()), (None, None));
+        tracker.acknowledge(OpId::end_of_term(20));
+        assert_eq!(tracker.confirmable(), Some(20));
+        tracker.acknowledge(OpId::end_of_term(30));
+        assert_eq!(tracker.confirmable(), Some(30), "the log does not hold the keepalive at 40");
+        assert_eq!(tracker.processed(), Some(OpId::end_of_term(40)), "but everything up to there");
+        tracker.acknowledge(OpId::new(30, 2));
+        assert_eq!(tracker.acknowledged(), OpId::end_of_term(30));
     }
 }

@@ -1,4 +1,4 @@
-//! Frames of the replication protocol, decoded.
+//! Decodes the frames of the replication protocol.
 
 use super::charset::Charset;
 use crate::record::HybridTime;
@@ -14,28 +14,28 @@ pub const PROTOCOL_VERSION: u32 = 3;
 /// One frame of the stream.
 #[derive(Debug)]
 pub enum Frame {
-    /// Everything that ends at or below `end` was sent before this.
+    /// Everything that ends at or before `end` has been sent.
     Keepalive {
-        /// A position; may be zero or lie below an earlier one.
+        /// A WAL position. It may be zero, or less than an earlier one.
         end: u64,
         sent_at: HybridTime,
     },
     /// A message of pgoutput.
     Message {
         sent_at: HybridTime,
-        /// Where the change stands in the WAL: no position of the stream, but the same whenever it is sent.
+        /// The change's position in the WAL. It is not a stream position, but is the same every time the change is sent.
         wal_at: u64,
-        /// The (sub-)transaction that a change within a streamed block belongs to; zero outside of one.
+        /// The (sub)transaction that a change within a streamed block belongs to. Zero outside a block.
         sub_xid: u32,
         message: Box<LogicalReplicationMessage>,
     },
 }
 
-/// Decodes the frames of one connection: whether a message carries its transaction's number depends on the ones before.
+/// Decodes the frames of one connection. It is stateful, because earlier messages determine whether a message carries an XID.
 pub struct Decoder {
     parser: LogicalReplicationParser,
     in_block: bool,
-    /// Texts come as they are stored.
+    /// Set if text arrives in the database's encoding.
     charset: Option<Charset>,
 }
 
@@ -46,22 +46,22 @@ impl Default for Decoder {
 }
 
 impl Decoder {
-    /// For a connection that has just begun to stream.
+    /// Creates the decoder for a connection that has just started streaming.
     #[must_use]
     pub fn new() -> Self {
-        Self::reading(None)
+        Self::with_charset(None)
     }
 
-    /// The same, where texts may come as they are stored.
+    /// Like `new`, but converts text from `charset` if one is given.
     #[must_use]
-    pub fn reading(charset: Option<Charset>) -> Self {
+    pub fn with_charset(charset: Option<Charset>) -> Self {
         Self { parser: LogicalReplicationParser::with_protocol_version(PROTOCOL_VERSION), in_block: false, charset }
     }
 
     /// Decodes one frame: the payload of a CopyData message.
     ///
     /// # Errors
-    /// What is wrong with the bytes.
+    /// The frame is malformed.
     pub fn decode(&mut self, frame: Bytes) -> Result<Frame, String> {
         match frame.first() {
             Some(b'k') => {
@@ -70,8 +70,8 @@ impl Decoder {
             }
             // 'w', start, end and clock (8 bytes each), then pgoutput's message.
             Some(b'w') if frame.len() > 25 => {
-                let wal_at = number(&frame, 1);
-                let sent_at = time(number(&frame, 17).cast_signed());
+                let wal_at = read_u64(&frame, 1);
+                let sent_at = time(read_u64(&frame, 17).cast_signed());
                 let payload = frame.slice(25..);
                 let sub_xid = match payload.first() {
                     Some(b'I' | b'U' | b'D' | b'T' | b'R' | b'Y' | b'M') if self.in_block => {
@@ -81,13 +81,13 @@ impl Decoder {
                     _ => 0,
                 };
                 let payload = match &self.charset {
-                    Some(charset) => charset.message(payload, self.in_block),
+                    Some(charset) => charset.convert_message(payload, self.in_block),
                     None => payload,
                 };
                 let is_logical_message = payload.first() == Some(&b'M');
                 let message = match self.parser.parse_wal_message_bytes(payload) {
                     Ok(parsed) => Box::new(parsed.message),
-                    // Another program's, whose prefix is not UTF-8. It says no more than that the server lives.
+                    // Another program's message, whose prefix is not UTF-8. It only shows that the server is alive.
                     Err(_) if is_logical_message => return Ok(Frame::Keepalive { end: 0, sent_at }),
                     Err(error) => return Err(error.to_string()),
                 };
@@ -105,37 +105,37 @@ impl Decoder {
     }
 }
 
-/// Whether a frame asks for an answer at once, and the position in its header; without decoding the rest.
+/// Returns whether a frame requests an immediate reply, and the position in its header, without decoding the rest.
 #[must_use]
 pub fn header(frame: &[u8]) -> (bool, u64) {
     match frame.first() {
-        Some(b'k') => (frame.get(17).is_some_and(|&wanted| wanted != 0), number(frame, 1)),
-        Some(b'w') => (false, number(frame, 9)),
+        Some(b'k') => (frame.get(17).is_some_and(|&requested| requested != 0), read_u64(frame, 1)),
+        Some(b'w') => (false, read_u64(frame, 9)),
         _ => (false, 0),
     }
 }
 
-/// The eight bytes from `from` on; zero where the frame ends before.
-fn number(frame: &[u8], from: usize) -> u64 {
-    frame.get(from..from + 8).and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_be_bytes)
+/// Reads the eight bytes at `offset`. Returns zero if the frame is too short.
+fn read_u64(frame: &[u8], offset: usize) -> u64 {
+    frame.get(offset..offset + 8).and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_be_bytes)
 }
 
-/// A WAL position as PostgreSQL writes it.
+/// Formats a WAL position as PostgreSQL does.
 #[must_use]
 pub fn lsn(at: u64) -> String {
     format!("{:X}/{:X}", at >> 32, at & 0xFFFF_FFFF)
 }
 
-/// Reads what [`lsn`] writes.
+/// Parses the output of [`lsn`].
 #[must_use]
 pub fn parse_lsn(text: &str) -> Option<u64> {
     let (high, low) = text.trim().split_once('/')?;
     Some(u64::from(u32::from_str_radix(high, 16).ok()?) << 32 | u64::from(u32::from_str_radix(low, 16).ok()?))
 }
 
-/// A status update: everything at or below `flushed` may be forgotten by the server.
+/// Builds a standby status update. The server may discard everything up to `flushed`.
 #[must_use]
-pub fn status_update(received: u64, flushed: u64, now: HybridTime, reply_wanted: bool) -> [u8; 34] {
+pub fn status_update(received: u64, flushed: u64, now: HybridTime, reply_requested: bool) -> [u8; 34] {
     let mut out = [0; 34];
     out[0] = b'r';
     out[1..9].copy_from_slice(&received.to_be_bytes());
@@ -143,11 +143,11 @@ pub fn status_update(received: u64, flushed: u64, now: HybridTime, reply_wanted:
     out[17..25].copy_from_slice(&flushed.to_be_bytes());
     let micros = i64::try_from(now.micros()).unwrap_or(i64::MAX) - POSTGRES_EPOCH_MICROS;
     out[25..33].copy_from_slice(&micros.to_be_bytes());
-    out[33] = u8::from(reply_wanted);
+    out[33] = u8::from(reply_requested);
     out
 }
 
-/// The frame in which a server says where it is.
+/// Builds the keepalive frame in which a server reports its position.
 #[must_use]
 pub fn keepalive(end: u64, clock: i64) -> Bytes {
     let mut out = Vec::with_capacity(18);
@@ -158,7 +158,7 @@ pub fn keepalive(end: u64, clock: i64) -> Bytes {
     out.into()
 }
 
-/// PostgreSQL's timestamp as a hybrid time; times before 1970 are its first.
+/// Converts a PostgreSQL timestamp to a hybrid time. Times before 1970 become the minimum.
 #[must_use]
 pub fn time(timestamp: i64) -> HybridTime {
     HybridTime::from_micros(u64::try_from(timestamp.saturating_add(POSTGRES_EPOCH_MICROS)).unwrap_or(0))
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_keepalive_gives_its_position_and_whether_it_wants_an_answer() {
+    fn a_keepalive_has_a_position_and_a_reply_flag() {
         let mut frame = vec![b'k'];
         frame.extend(77u64.to_be_bytes());
         frame.extend(0i64.to_be_bytes());
@@ -216,7 +216,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_make_it_panic(frames: Vec<Vec<u8>>) {
+        fn arbitrary_bytes_do_not_panic(frames: Vec<Vec<u8>>) {
             let mut decoder = Decoder::new();
             for frame in frames {
                 let _ = header(&frame);

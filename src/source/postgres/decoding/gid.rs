@@ -1,36 +1,34 @@
-//! Which branches belong together: what of a gid names the transaction.
+//! Extracts the transaction ID from a gid, which determines which branches belong together.
 
 use regex::Regex;
 use std::borrow::Cow;
 use std::sync::LazyLock;
 
-/// `citus_<group of the initiating node>_<its process>_<transaction>_<connection>`: Citus gives every connection a number, and the
-/// rest is the transaction's (PREPARED_TRANSACTION_NAME_FORMAT in its remote_transaction.c).
+/// `citus_<group of the initiating node>_<its process>_<transaction>_<connection>`. The last number differs for each connection, and the rest identifies the transaction (PREPARED_TRANSACTION_NAME_FORMAT in Citus's remote_transaction.c).
 const CITUS: &str = r"^(?<txn>citus_\d+_\d+_\d+)_\d+$";
-/// PgDog ends the transaction's name with the shard's number.
+/// PgDog appends the shard number to the transaction's name.
 const PGDOG: &str = r"^(?<txn>__pgdog_2pc_.+)_\d+$";
-/// Npgsql, for the transactions of .NET: a GUID, and the process that serves the connection (its VolatileResourceManager.cs).
+/// Npgsql, for .NET transactions: a GUID and the connection's backend PID (see its VolatileResourceManager.cs).
 const NPGSQL: &str = r"^(?<txn>[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})/\d+$";
 /// pgjdbc writes an XA id as `<format>_<global id>_<branch qualifier>`, both in base64, whose alphabet has no underscore
 /// (xidToString in its RecoveredXid.java). The branch qualifier may be empty.
 const XA: &str = r"^(?<txn>-?\d+_[A-Za-z0-9+/=]+)_[A-Za-z0-9+/=]*$";
-/// The same, but only what is surely base64: somebody's own gids may have two underscores, too.
-const SURELY_XA: &str = r"^(?<txn>-?\d+_(?:[A-Za-z0-9+/]{4}){2,}(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?)_(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$";
+/// Like `XA`, but matches only strict base64, because an application's own gids may also have two underscores.
+const STRICT_XA: &str = r"^(?<txn>-?\d+_(?:[A-Za-z0-9+/]{4}){2,}(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?)_(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$";
 
-/// The gids of known coordinators.
+/// The gid patterns of known coordinators.
 static KNOWN: LazyLock<Vec<Regex>> =
-    LazyLock::new(|| [CITUS, PGDOG, NPGSQL, SURELY_XA].iter().filter_map(|pattern| Regex::new(pattern).ok()).collect());
+    LazyLock::new(|| [CITUS, PGDOG, NPGSQL, STRICT_XA].iter().filter_map(|pattern| Regex::new(pattern).ok()).collect());
 
-/// Takes the transaction's id out of a gid; without a pattern of its own as the coordinators do that are known.
+/// Extracts the transaction ID from a gid. Without a configured pattern, it uses those of the known coordinators.
 #[derive(Clone, Debug, Default)]
 pub struct GidPattern(Option<Regex>);
 
 impl GidPattern {
-    /// From the configuration: a regular expression with a group named `txn`, the preset `citus`, `pgdog` or `xa`, or the empty
-    /// text for the coordinators that are known, and else the whole gid.
+    /// Parses the configured value: a regular expression with a group named `txn`, or the preset `citus`, `pgdog` or `xa`. The empty string selects the known coordinators' patterns, with the entire gid as the fallback.
     ///
     /// # Errors
-    /// A text that is no regular expression, or one without the group, with what to write instead.
+    /// The text is not a regular expression, or lacks the group. The message suggests a fix.
     pub fn parse(text: &str) -> Result<Self, String> {
         let expression = match text {
             "" => return Ok(Self::default()),
@@ -47,23 +45,23 @@ impl GidPattern {
         Ok(Self(Some(regex)))
     }
 
-    /// The transaction's id: the group `txn`, or the whole gid where the pattern does not match.
+    /// Returns the transaction ID: the group `txn`, or the entire gid if the pattern does not match.
     #[must_use]
     pub fn transaction<'g>(&self, gid: &'g str) -> Cow<'g, str> {
         let patterns = self.0.as_ref().map_or(&KNOWN[..], std::slice::from_ref);
         let captures = patterns.iter().find_map(|regex| regex.captures(gid));
         match captures.and_then(|captures| captures.name("txn")) {
             Some(group) => Cow::Borrowed(group.as_str()),
-            None => release(gid).map_or(Cow::Borrowed(gid), Cow::Owned),
+            None => joint_commit_id(gid).map_or(Cow::Borrowed(gid), Cow::Owned),
         }
     }
 }
 
-/// What another untorn released to several servers at once, which are sources here: `untorn LOG SERVER RELEASE` without the server.
-fn release(gid: &str) -> Option<String> {
+/// Recognizes a joint commit by another untorn whose replica servers are sources here. Returns its gid, `untorn LOG SERVER COMMIT`, without the server.
+fn joint_commit_id(gid: &str) -> Option<String> {
     let (log, rest) = gid.strip_prefix("untorn ")?.split_once(' ')?;
-    let (_server, release) = rest.rsplit_once(' ')?;
-    Some(format!("untorn {log} {release}"))
+    let (_server, commit) = rest.rsplit_once(' ')?;
+    Some(format!("untorn {log} {commit}"))
 }
 
 #[cfg(test)]
@@ -83,9 +81,9 @@ mod tests {
     }
 
     #[test]
-    fn what_transaction_managers_write_falls_into_transactions() {
+    fn gids_of_transaction_managers_are_grouped_by_transaction() {
         let citus = GidPattern::parse("citus").unwrap();
-        // A coordinator's backend 87551, its transaction 10, over two connections; and its next transaction.
+        // The coordinator's backend 87551 runs transaction 10 over two connections, and then its next transaction.
         let of = |gid: &str| citus.transaction(gid).into_owned();
         assert_eq!(of("citus_0_87551_10_15"), of("citus_0_87551_10_16"));
         assert_ne!(of("citus_0_87551_10_15"), of("citus_0_87551_11_17"));
@@ -128,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_replica_of_several_servers_shows_at_once_is_one_transaction() {
+    fn a_joint_commit_of_another_untorn_is_one_transaction() {
         let of = |gid: &str| GidPattern::default().transaction(gid).into_owned();
         assert_eq!(of("untorn log reports 4.2"), of("untorn log archive 4.2"));
         assert_ne!(of("untorn log reports 4.2"), of("untorn log reports 4.3"));

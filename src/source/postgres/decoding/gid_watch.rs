@@ -1,76 +1,74 @@
-//! Gids that look like branches of one transaction and are taken for several: some coordinators end each branch's gid with the
-//! number of its server, or with one that is drawn by lot. Where no gid ever appears on two servers, and two look like that, people
-//! hear of it.
+//! Detects gids that look like branches of one transaction but are treated as separate transactions. Some coordinators end each branch's gid with a server number or a random number. If two gids look like that and no gid ever appears on two servers, operators get a warning.
 
 use super::gid::GidPattern;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-/// Gids that are kept in mind of each server.
-const KEPT: usize = 64;
+/// How many gids are remembered per server.
+const RECENT_GIDS_MAX: usize = 64;
 
-/// What the servers of one source have prepared lately. All of them share it.
+/// The gids that the servers of one source have prepared recently. Shared by all of them.
 #[derive(Clone, Default, Debug)]
 pub struct GidWatch(Arc<Mutex<RecentGids>>);
 
 #[derive(Default, Debug)]
 struct RecentGids {
     by_server: BTreeMap<String, VecDeque<String>>,
-    /// One gid appeared on two servers: whole gids are right.
-    is_joined: bool,
+    /// Whether one gid has appeared on two servers, which shows that comparing entire gids is correct.
+    has_shared_gid: bool,
     /// Two gids that may name one transaction, each with its server.
-    alike: Option<[(String, String); 2]>,
+    similar: Option<[(String, String); 2]>,
 }
 
 impl RecentGids {
-    /// Whether the number that the two similar gids differ in also changes on one server: then it does not name the server.
+    /// Whether the number in which the two similar gids differ also changes on a single server. If so, it does not identify the server.
     fn differ_in_a_counter(&self) -> bool {
-        let Some(alike @ [(_, first), (_, second)]) = &self.alike else { return false };
-        let Some(place) = differing_number(first, second) else { return false };
-        alike.iter().any(|(server, gid)| {
-            self.by_server.get(server).into_iter().flatten().any(|own| differing_number(own, gid) == Some(place))
+        let Some(similar @ [(_, first), (_, second)]) = &self.similar else { return false };
+        let Some(index) = differing_number(first, second) else { return false };
+        similar.iter().any(|(server, gid)| {
+            self.by_server.get(server).into_iter().flatten().any(|own| differing_number(own, gid) == Some(index))
         })
     }
 }
 
 impl GidWatch {
-    /// A server has prepared a branch.
-    pub fn saw(&self, pattern: &GidPattern, server: &str, gid: &str) {
-        let mut seen = self.0.lock();
-        // What the pattern fits is joined by it, and says nothing of others.
-        if seen.is_joined || pattern.transaction(gid) != gid {
+    /// Records that a server has prepared a branch.
+    pub fn observe(&self, pattern: &GidPattern, server: &str, gid: &str) {
+        let mut recent = self.0.lock();
+        // A gid that matches the pattern is grouped by it, and implies nothing about other gids.
+        if recent.has_shared_gid || pattern.transaction(gid) != gid {
             return;
         }
-        let others = seen.by_server.iter().filter(|(other, _)| *other != server);
+        let others = recent.by_server.iter().filter(|(other, _)| *other != server);
         let mut others = others.flat_map(|(other, gids)| gids.iter().map(move |gid| (other, gid)));
         if others.clone().any(|(_, other)| other == gid) {
-            *seen = RecentGids { is_joined: true, ..RecentGids::default() };
+            *recent = RecentGids { has_shared_gid: true, ..RecentGids::default() };
             return;
         }
-        if seen.alike.is_none() {
+        if recent.similar.is_none() {
             let found =
-                others.find(|(_, other)| differing_number(other, gid).is_some() || is_drawn(other) && is_drawn(gid));
+                others.find(|(_, other)| differing_number(other, gid).is_some() || is_sqlalchemy_gid(other) && is_sqlalchemy_gid(gid));
             let found =
-                found.map(|(other, alike)| [(other.clone(), alike.clone()), (server.to_owned(), gid.to_owned())]);
-            seen.alike = found;
+                found.map(|(other, similar)| [(other.clone(), similar.clone()), (server.to_owned(), gid.to_owned())]);
+            recent.similar = found;
         }
-        let gids = seen.by_server.entry(server.to_owned()).or_default();
-        if gids.len() == KEPT {
+        let gids = recent.by_server.entry(server.to_owned()).or_default();
+        if gids.len() == RECENT_GIDS_MAX {
             gids.pop_front();
         }
         gids.push_back(gid.to_owned());
-        if seen.differ_in_a_counter() {
-            seen.alike = None;
+        if recent.differ_in_a_counter() {
+            recent.similar = None;
         }
     }
 
-    /// What people should hear, if anything.
+    /// Returns the warning for operators, if there is one.
     #[must_use]
-    pub fn remark(&self) -> Option<String> {
-        let seen = self.0.lock();
-        let [(one, first), (other, second)] = seen.alike.as_ref()?;
-        if is_drawn(first) {
+    pub fn warning(&self) -> Option<String> {
+        let recent = self.0.lock();
+        let [(one, first), (other, second)] = recent.similar.as_ref()?;
+        if is_sqlalchemy_gid(first) {
             return Some(format!(
                 "the gids {first:?} of {one} and {second:?} of {other} are SQLAlchemy's, which generates one for each connection. \
                  untorn cannot join them, so a transaction over several servers is shown in parts; give its connections one \
@@ -84,12 +82,12 @@ impl GidWatch {
     }
 }
 
-/// Whether SQLAlchemy drew it (`create_xid` in its engine/default.py).
-fn is_drawn(gid: &str) -> bool {
+/// Whether SQLAlchemy generated this gid at random (`create_xid` in its engine/default.py).
+fn is_sqlalchemy_gid(gid: &str) -> bool {
     gid.strip_prefix("_sa_").is_some_and(|number| number.len() == 32 && number.bytes().all(|b| b.is_ascii_hexdigit()))
 }
 
-/// Which run of digits two texts differ in, if they are the same otherwise.
+/// Returns the index of the one run of digits in which two strings differ, if they are otherwise equal.
 fn differing_number(one: &str, other: &str) -> Option<usize> {
     let parts = |text: &str| {
         let mut parts: Vec<String> = vec![String::new()];
@@ -104,10 +102,10 @@ fn differing_number(one: &str, other: &str) -> Option<usize> {
         parts
     };
     let (one, other) = (parts(one), parts(other));
-    let differ: Vec<usize> = (0..one.len()).filter(|&place| one.get(place) != other.get(place)).collect();
+    let differ: Vec<usize> = (0..one.len()).filter(|&index| one.get(index) != other.get(index)).collect();
     // Every other part is a number.
     match differ[..] {
-        [place] if one.len() == other.len() && place % 2 == 1 => Some(place),
+        [index] if one.len() == other.len() && index % 2 == 1 => Some(index),
         _ => None,
     }
 }
@@ -117,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gids_that_differ_in_one_number_are_alike() {
+    fn gids_that_differ_in_one_number_are_similar() {
         assert!(
             differing_number("move-17@shard0", "move-17@shard1").is_some() && differing_number("a1b", "a22b").is_some()
         );
@@ -126,27 +124,27 @@ mod tests {
     }
 
     #[test]
-    fn people_hear_of_branches_that_nothing_joins() {
+    fn ungrouped_similar_gids_cause_a_warning() {
         let (watch, pattern) = (GidWatch::default(), GidPattern::default());
-        watch.saw(&pattern, "a", "move-17-0");
-        assert_eq!(watch.remark(), None);
-        watch.saw(&pattern, "b", "move-17-1");
-        let remark = watch.remark().unwrap();
+        watch.observe(&pattern, "a", "move-17-0");
+        assert_eq!(watch.warning(), None);
+        watch.observe(&pattern, "b", "move-17-1");
+        let warning = watch.warning().unwrap();
         assert!(
-            remark.contains("\"move-17-0\" of a and \"move-17-1\" of b") && remark.contains("source.gid_pattern"),
-            "{remark}"
+            warning.contains("\"move-17-0\" of a and \"move-17-1\" of b") && warning.contains("source.gid_pattern"),
+            "{warning}"
         );
-        // One that appears on both says that whole gids are right.
-        watch.saw(&pattern, "a", "order-3");
-        watch.saw(&pattern, "b", "order-3");
-        assert_eq!(watch.remark(), None);
+        // A gid that appears on both servers shows that comparing entire gids is correct.
+        watch.observe(&pattern, "a", "order-3");
+        watch.observe(&pattern, "b", "order-3");
+        assert_eq!(watch.warning(), None);
         let (watch, pattern) = (GidWatch::default(), GidPattern::default());
-        watch.saw(&pattern, "a", "_sa_00f3a8d1c2b3a4958677869504132231");
-        watch.saw(&pattern, "b", "_sa_91b0c8d1c2b3a4958677869504132231");
-        assert!(watch.remark().unwrap().contains("begin_twophase(xid)"));
+        watch.observe(&pattern, "a", "_sa_00f3a8d1c2b3a4958677869504132231");
+        watch.observe(&pattern, "b", "_sa_91b0c8d1c2b3a4958677869504132231");
+        assert!(watch.warning().unwrap().contains("begin_twophase(xid)"));
         let (watch, pattern) = (GidWatch::default(), GidPattern::parse(r"^(?<txn>.+)-\d+$").unwrap());
-        watch.saw(&pattern, "a", "move-17-0");
-        watch.saw(&pattern, "b", "move-17-1");
-        assert_eq!(watch.remark(), None);
+        watch.observe(&pattern, "a", "move-17-0");
+        watch.observe(&pattern, "b", "move-17-1");
+        assert_eq!(watch.warning(), None);
     }
 }

@@ -1,8 +1,6 @@
-//! Values that a server cannot write as text, because that would take more than a gibibyte: a `bytea` takes two characters a byte.
+//! Handles values whose text form would exceed the server's limit of 1 GiB. A `bytea` takes two characters per byte.
 //!
-//! There the server ends the stream with an error, at every attempt. So the next connection asks for binary values, which are put into
-//! words here. What still cannot be is left out by name, as other changes are that cannot be told; once the replica has gone past it,
-//! values are sent as text again.
+//! Such a value makes the stream fail on every attempt. The next connection therefore requests binary values, which are converted to text here. A value that still cannot be converted is reported and omitted like other unreplicable changes. Once the replica has passed it, values are requested as text again.
 
 use super::tuple::ROW_VALUE_BYTES_MAX;
 use crate::postgres::{Failure, Sql};
@@ -12,20 +10,20 @@ use std::collections::HashMap;
 use std::error::Error;
 use tokio_postgres::types::{FromSql, IsNull, Kind, ToSql, Type, to_sql_checked};
 
-/// Whether a server gave up because a value, or a row, takes too many bytes as text. It says so in English in every language.
+/// Whether the server failed because a value or row is too large as text. The message that is matched is never translated.
 #[must_use]
 pub fn is_too_long(failure: &Failure) -> bool {
     let memory = failure.code == "XX000" && failure.message.contains("invalid memory alloc request size");
     memory || failure.code == "54000"
 }
 
-/// The types of each relation's columns, as its stream said them.
+/// Converts binary values to text, using the column types that the stream reported for each relation.
 #[derive(Default)]
 pub struct TextConverter {
     types: HashMap<u32, Vec<u32>>,
 }
 
-/// A value as it stands, whatever its type.
+/// The raw bytes of a value of any type.
 #[derive(Debug)]
 struct BinaryValue(Bytes);
 
@@ -53,25 +51,25 @@ impl<'a> FromSql<'a> for BinaryValue {
 }
 
 impl TextConverter {
-    /// A relation's columns have these types from here on.
-    pub fn learn(&mut self, relation: u32, types: Vec<u32>) {
+    /// Sets a relation's column types from now on.
+    pub fn set_types(&mut self, relation: u32, types: Vec<u32>) {
         self.types.insert(relation, types);
     }
 
-    /// Puts a row's binary values into words, as far as they have any.
+    /// Converts a row's binary values to text where possible.
     ///
     /// # Errors
-    /// The way to the server.
-    pub async fn put(&self, sql: &mut Sql, relation: u32, tuple: &mut TupleData) -> Result<(), Failure> {
+    /// The connection failed.
+    pub async fn convert(&self, sql: &mut Sql, relation: u32, tuple: &mut TupleData) -> Result<(), Failure> {
         let Some(types) = self.types.get(&relation) else { return Ok(()) };
-        for (column, &number) in tuple.columns.iter_mut().zip(types).filter(|(column, _)| column.data_type == b'b') {
+        for (column, &oid) in tuple.columns.iter_mut().zip(types).filter(|(column, _)| column.data_type == b'b') {
             let bytes = column.clone().into_bytes();
-            let text = match Type::from_oid(number) {
+            let text = match Type::from_oid(oid) {
                 Some(Type::TEXT | Type::VARCHAR | Type::BPCHAR | Type::NAME | Type::JSON | Type::XML) => Some(bytes),
-                Some(Type::BYTEA) => in_hex(&bytes),
+                Some(Type::BYTEA) => to_hex(&bytes),
                 known if bytes.len() <= ROW_VALUE_BYTES_MAX => {
-                    let made = || Type::new(String::new(), number, Kind::Simple, String::new());
-                    asked(sql, known.unwrap_or_else(made), BinaryValue(bytes)).await?
+                    let custom_type = || Type::new(String::new(), oid, Kind::Simple, String::new());
+                    convert_on_server(sql, known.unwrap_or_else(custom_type), BinaryValue(bytes)).await?
                 }
                 _ => None,
             };
@@ -83,8 +81,8 @@ impl TextConverter {
     }
 }
 
-/// A `bytea` as text; `None` where that is too long.
-fn in_hex(bytes: &[u8]) -> Option<Bytes> {
+/// Formats a `bytea` as text. Returns `None` if it is too long.
+fn to_hex(bytes: &[u8]) -> Option<Bytes> {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
     (bytes.len() <= ROW_VALUE_BYTES_MAX).then(|| {
         let mut text = BytesMut::with_capacity(2 + bytes.len() * 2);
@@ -96,14 +94,14 @@ fn in_hex(bytes: &[u8]) -> Option<Bytes> {
     })
 }
 
-/// What the server says of a value; `None` where it cannot.
-async fn asked(sql: &mut Sql, of: Type, value: BinaryValue) -> Result<Option<Bytes>, Failure> {
-    // By the type's own output: a cast to text may be something else.
-    let answer = async {
-        let statement = sql.prepare_typed("SELECT pg_catalog.format('%s', $1)", &[of]).await?;
+/// Has the server convert a value to text. Returns `None` if it cannot.
+async fn convert_on_server(sql: &mut Sql, value_type: Type, value: BinaryValue) -> Result<Option<Bytes>, Failure> {
+    // Uses the type's output function, because a cast to text may give a different result.
+    let result = async {
+        let statement = sql.prepare_typed("SELECT pg_catalog.format('%s', $1)", &[value_type]).await?;
         sql.query(&statement, &[&value]).await
     };
-    match answer.await {
+    match result.await {
         Ok(rows) => Ok(rows.first().map(|row| row.get::<_, BinaryValue>(0).0)),
         Err(failure) if failure.code.is_empty() => Err(failure),
         Err(_) => Ok(None),
@@ -115,13 +113,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_are_put_into_words() {
-        assert_eq!(in_hex(b"\x00\xffa").as_deref(), Some(&b"\\x00ff61"[..]));
-        assert_eq!(in_hex(b"").as_deref(), Some(&b"\\x"[..]));
+    fn bytea_is_converted_to_hex() {
+        assert_eq!(to_hex(b"\x00\xffa").as_deref(), Some(&b"\\x00ff61"[..]));
+        assert_eq!(to_hex(b"").as_deref(), Some(&b"\\x"[..]));
     }
 
     #[test]
-    fn a_server_that_gives_up_is_understood() {
+    fn too_long_errors_are_recognized() {
         let failure = |code: &str, message: &str| Failure::new(code, message);
         assert!(is_too_long(&failure("XX000", "invalid memory alloc request size 1080000003")));
         assert!(is_too_long(&failure("54000", "string buffer exceeds maximum allowed length (1073741823 bytes)")));

@@ -1,4 +1,4 @@
-//! Reads what an application writes with `pg_logical_emit_message(true, 'untorn.part', '{"id": "t-42", "part": 1, "of": 2}')`.
+//! Parses the markers that an application writes with `pg_logical_emit_message(true, 'untorn.part', '{"id": "t-42", "part": 1, "of": 2}')`.
 
 use crate::limits::{MARKER_ID_BYTES_MAX, MARKER_PARTS_MAX};
 use crate::record::Marker;
@@ -6,10 +6,10 @@ use serde::Deserialize;
 use serde_json::Value;
 use std::borrow::Cow;
 
-/// Characters of an unreadable marker that its error quotes.
-const QUOTED: usize = 80;
+/// How many characters of an invalid marker its error quotes.
+const QUOTED_CHARS_MAX: usize = 80;
 
-/// Other keys are the application's own.
+/// A marker's JSON. Other keys belong to the application and are ignored.
 #[derive(Deserialize)]
 struct MarkerJson {
     id: Value,
@@ -17,21 +17,21 @@ struct MarkerJson {
     of: Value,
 }
 
-/// The marker in a logical message; `None` if that is for somebody else.
+/// Returns the marker in a logical message, or `None` if the message has another prefix.
 pub(super) fn marker(prefix: &str, content: &[u8]) -> Option<Marker> {
     if !prefix.eq_ignore_ascii_case("untorn.part") {
         return None;
     }
-    // A server sends the bytes of its own encoding. Read as Latin-1, different ids stay different.
+    // The server sends bytes in its own encoding. Decoding them as Latin-1 keeps distinct IDs distinct.
     let latin1 = |_| content.iter().copied().map(char::from).collect();
     let text: Cow<'_, str> = std::str::from_utf8(content).map_or_else(latin1, Cow::Borrowed);
-    Some(read(&text).unwrap_or_else(|why| {
-        let quoted: String = text.chars().take(QUOTED).collect();
+    Some(parse(&text).unwrap_or_else(|why| {
+        let quoted: String = text.chars().take(QUOTED_CHARS_MAX).collect();
         Marker::Unreadable(format!("the marker {quoted:?} {why}"))
     }))
 }
 
-fn read(text: &str) -> Result<Marker, String> {
+fn parse(text: &str) -> Result<Marker, String> {
     let json: MarkerJson =
         serde_json::from_str(text).map_err(|_| r#"is not like {"id": "t-42", "part": 1, "of": 2}"#)?;
     let id = match json.id {
@@ -39,7 +39,7 @@ fn read(text: &str) -> Result<Marker, String> {
         Value::Number(id) if !id.is_f64() => id.to_string(),
         _ => return Err(format!("needs an \"id\" of 1 to {MARKER_ID_BYTES_MAX} bytes, or a 64-bit integer")),
     };
-    // Parts that are numbered from 0 can still be told apart.
+    // Part numbers that start at 0 are accepted, because they are still distinct.
     match (count(&json.part), count(&json.of)) {
         (Some(number), Some(of @ 1..)) => Ok(Marker::Part { id, number, of }),
         _ => Err(format!("needs a \"part\" and an \"of\" from 1 to {MARKER_PARTS_MAX}")),
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_a_marker_is_said() {
+    fn an_invalid_marker_reports_the_reason() {
         for (content, why) in [
             ("t-42 1/2", "is not like"),
             (r#"{"id": "a", "part": 1}"#, "is not like"),
@@ -79,7 +79,7 @@ mod tests {
             (r#"{"id": "a", "part": 1, "of": 1025}"#, "from 1 to 1024"),
         ] {
             let read = marker("untorn.part", content.as_bytes());
-            assert!(matches!(&read, Some(Marker::Unreadable(said)) if said.contains(why)), "{read:?}");
+            assert!(matches!(&read, Some(Marker::Unreadable(message)) if message.contains(why)), "{read:?}");
         }
     }
 }

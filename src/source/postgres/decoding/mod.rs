@@ -1,8 +1,6 @@
-//! From the frames of a replication connection to batches of records.
+//! Turns the frames of a replication connection into batches of records.
 //!
-//! [`frame`] decodes one, with texts as they are stored (`charset`) and values too long for a text (`long_values`). [`mod@tuple`]
-//! makes rows and keys of its columns, `transaction` gathers them, and [`assemble`] puts transactions in order; `gid` says
-//! which branches belong together. [`confirm`] knows what the server may forget.
+//! [`frame`] decodes a frame, with support for text in the database's encoding (`charset`) and values too long for the text format (`long_values`). [`mod@tuple`] builds rows and keys from its columns, `transaction` collects them, and [`assemble`] orders the transactions. `gid` determines which branches belong together. [`confirm`] tracks the position to confirm to the server.
 
 pub mod assemble;
 pub(super) mod charset;

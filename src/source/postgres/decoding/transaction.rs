@@ -1,88 +1,87 @@
-//! A transaction on its way in: its writes, in memory or already handed over in chunks.
+//! A transaction that is being received: its writes, either in memory or already emitted as chunks.
 
-use super::tuple::Shape;
+use super::tuple::TableLayout;
 use crate::record::{Cell, ChunkOrigin, DroppedChunks, Key, Marker, OpId, StagedChunk, Write, WriteOp};
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// Bytes that a write takes beside its key and cells, about.
+/// The approximate size of a write, excluding its key and cells.
 const WRITE_OVERHEAD: usize = 96;
 
-/// Writes that one sub-transaction made one after another, still in memory.
+/// Consecutive writes of one subtransaction that are still in memory.
 struct SubtransactionWrites {
     sub_xid: u32,
-    /// The tables that they go to.
-    shapes: Vec<Arc<Shape>>,
+    /// The tables that they write to.
+    layouts: Vec<Arc<TableLayout>>,
     writes: Vec<Write>,
     bytes: usize,
 }
 
-/// What a RELATION message said.
+/// The information from a RELATION message.
 #[derive(Clone)]
 pub struct KnownRelation {
-    /// How many of them had come on the connection: a later one counts.
-    pub number: u64,
-    /// The relation's shape; `None` for one that is not replicated.
-    pub shape: Option<Arc<Shape>>,
+    /// The message's sequence number on the connection. The later message wins.
+    pub sequence: u64,
+    /// The relation's layout, or `None` if it is not replicated.
+    pub layout: Option<Arc<TableLayout>>,
 }
 
-/// A transaction that has begun and not ended. Its writes have no position yet: `at.index` counts them.
+/// A transaction that has begun and not ended. Its writes have no position yet: `at.index` only numbers them.
 #[derive(Default)]
 pub struct OpenTransaction {
     xid: u32,
-    /// In the order of their writes: a later write of one key is another sub-transaction's as often as not.
+    /// In write order, because a later write of a key often belongs to another subtransaction.
     parts: Vec<SubtransactionWrites>,
     bytes: usize,
     last_index: u64,
-    /// Whether a row was to be filled from another key: then it all goes out in chunks.
-    fills: bool,
-    /// The newest change's place in the WAL, and how many writes came from there: one record may hold many rows.
-    newest: (u64, u64),
-    /// How many writes went out in chunks, by sub-transaction.
+    /// Whether a row must be filled from another key. If so, the entire transaction is emitted in chunks.
+    needs_fill: bool,
+    /// The WAL position of the latest change, and how many earlier writes had the same one. One WAL record may contain many rows.
+    last_wal_record: (u64, u64),
+    /// How many writes were emitted in chunks, by subtransaction.
     staged: HashMap<u32, u64>,
     rolled_back: Vec<u32>,
-    /// Shapes that only this transaction has seen so far: it may have changed them itself.
+    /// Relations as only this transaction has seen them so far. It may have altered them itself.
     pub relations: HashMap<u32, KnownRelation>,
-    /// Tables with changes that cannot be told, the first of each, by sub-transaction.
-    left_out: Vec<(u32, UntoldChange)>,
-    /// The marked transactions that it says it is a part of.
+    /// The first unreplicable change of each table, by subtransaction.
+    left_out: Vec<(u32, UnreplicableChange)>,
+    /// The markers that declare it a part of marked transactions.
     pub markers: Vec<Marker>,
     /// The two-phase transaction that its ordinary COMMIT is a branch of.
     pub branch_of: Option<crate::record::SourceTransactionId>,
 }
 
-/// A table with a change that cannot be told.
+/// A change of a table that cannot be replicated.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct UntoldChange {
-    /// The table as the log calls it.
+pub struct UnreplicableChange {
+    /// The table's name in the transaction log.
     pub table: String,
     pub cause: crate::problem::Problem,
-    /// See [`super::tuple::UnreadableChange::is_of_row`].
-    pub is_of_row: bool,
+    /// See [`super::tuple::UnreadableChange::is_row_specific`].
+    pub is_row_specific: bool,
 }
 
 /// A transaction's writes at its end.
 pub struct FinishedTransaction {
-    /// The writes that were not handed over in chunks, with their positions.
+    /// The writes that were not emitted in chunks, with their positions.
     pub writes: Vec<Write>,
-    /// Where the others are.
+    /// Identifies the chunks that contain the other writes.
     pub adopted: Option<ChunkOrigin>,
-    /// How many writes count in all.
+    /// The total number of writes that were not rolled back.
     pub records: u64,
     /// The index after the last write.
     pub next_index: u64,
-    /// About how many bytes the writes take.
+    /// The approximate size of the writes.
     pub bytes: usize,
 }
 
 impl OpenTransaction {
-    /// One that has just begun.
     #[must_use]
     pub fn new(xid: u32) -> Self {
         Self { xid, ..Self::default() }
     }
 
-    /// Its number on the server.
+    /// Returns the transaction's XID.
     #[must_use]
     pub fn xid(&self) -> u32 {
         self.xid
@@ -99,48 +98,48 @@ impl OpenTransaction {
         self.last_index == 0
     }
 
-    /// How many changes from this place in the WAL came before this one.
-    pub fn nth_from(&mut self, wal_at: u64) -> u64 {
-        self.newest = if self.newest.0 == wal_at { (wal_at, self.newest.1 + 1) } else { (wal_at, 0) };
-        self.newest.1
+    /// Counts a change at this WAL position, and returns how many preceded it there.
+    pub fn next_ordinal(&mut self, wal_at: u64) -> u64 {
+        self.last_wal_record = if self.last_wal_record.0 == wal_at { (wal_at, self.last_wal_record.1 + 1) } else { (wal_at, 0) };
+        self.last_wal_record.1
     }
 
-    pub fn push(&mut self, sub_xid: u32, shape: &Arc<Shape>, key: Key, op: WriteOp) {
+    pub fn push(&mut self, sub_xid: u32, layout: &Arc<TableLayout>, key: Key, op: WriteOp) {
         self.last_index += 1;
         let bytes = WRITE_OVERHEAD + key.0.len() + op_bytes(&op);
-        self.fills |= begins_chunk(&op);
-        let write = Write { at: OpId::new(0, self.last_index), table: shape.schema.table, key, op };
+        self.needs_fill |= begins_chunk(&op);
+        let write = Write { at: OpId::new(0, self.last_index), table: layout.schema.table, key, op };
         self.bytes += bytes;
         match self.parts.last_mut().filter(|part| part.sub_xid == sub_xid) {
             Some(part) => {
                 part.writes.push(write);
                 part.bytes += bytes;
-                if !part.shapes.iter().any(|known| Arc::ptr_eq(known, shape)) {
-                    part.shapes.push(Arc::clone(shape));
+                if !part.layouts.iter().any(|known| Arc::ptr_eq(known, layout)) {
+                    part.layouts.push(Arc::clone(layout));
                 }
             }
             None => self.parts.push(SubtransactionWrites {
                 sub_xid,
-                shapes: vec![Arc::clone(shape)],
+                layouts: vec![Arc::clone(layout)],
                 writes: vec![write],
                 bytes,
             }),
         }
     }
 
-    /// Leaves a change out that cannot be told.
-    pub fn leave_out(&mut self, sub_xid: u32, left_out: UntoldChange) {
+    /// Records that an unreplicable change was omitted.
+    pub fn leave_out(&mut self, sub_xid: u32, left_out: UnreplicableChange) {
         if !self.left_out.iter().any(|(sub, known)| *sub == sub_xid && known.table == left_out.table) {
             self.left_out.push((sub_xid, left_out));
         }
     }
 
-    /// The tables with changes that were left out.
-    pub fn left_out(&self) -> impl Iterator<Item = &UntoldChange> {
+    /// Returns the omitted changes.
+    pub fn left_out(&self) -> impl Iterator<Item = &UnreplicableChange> {
         self.left_out.iter().map(|(_, left_out)| left_out)
     }
 
-    /// Forgets a sub-transaction that was rolled back; answers what is to be dropped of what went out.
+    /// Removes a subtransaction that was rolled back. Returns which emitted chunks to drop.
     #[must_use]
     pub fn roll_back(&mut self, connection: u64, sub_xid: u32) -> Option<DroppedChunks> {
         self.parts.retain(|part| part.sub_xid != sub_xid);
@@ -151,21 +150,21 @@ impl OpenTransaction {
         Some(DroppedChunks { connection, xid: self.xid, sub_xid: Some(sub_xid) })
     }
 
-    /// What is to be dropped when the whole of it goes nowhere, if anything went out.
+    /// Returns the chunks to drop when the entire transaction is discarded, if any were emitted.
     #[must_use]
     pub fn dropped(&self, connection: u64) -> Option<DroppedChunks> {
-        let went_out = !self.staged.is_empty() || !self.rolled_back.is_empty();
-        went_out.then_some(DroppedChunks { connection, xid: self.xid, sub_xid: None })
+        let was_emitted = !self.staged.is_empty() || !self.rolled_back.is_empty();
+        was_emitted.then_some(DroppedChunks { connection, xid: self.xid, sub_xid: None })
     }
 
-    /// Takes what is in memory out as chunks, in order; each is of one sub-transaction.
+    /// Drains the buffered writes into chunks, in order. Each chunk belongs to one subtransaction.
     pub fn take_chunks(&mut self, connection: u64) -> Vec<StagedChunk> {
         self.bytes = 0;
         let mut chunks = Vec::with_capacity(self.parts.len());
-        for SubtransactionWrites { sub_xid, shapes, writes, bytes } in std::mem::take(&mut self.parts) {
+        for SubtransactionWrites { sub_xid, layouts: shapes, writes, bytes } in std::mem::take(&mut self.parts) {
             *self.staged.entry(sub_xid).or_default() += writes.len() as u64;
             let rolled_back = Vec::new();
-            let schemas = shapes.iter().map(|shape| shape.schema.clone()).collect();
+            let schemas = shapes.iter().map(|layout| layout.schema.clone()).collect();
             let mut chunk = StagedChunk { connection, xid: self.xid, sub_xid, schemas, writes, rolled_back, bytes };
             if chunk.begins_with_fill() {
                 chunk.rolled_back = self.rolled_back.clone();
@@ -175,14 +174,13 @@ impl OpenTransaction {
         chunks
     }
 
-    /// Whether any of it went out in chunks, or must.
+    /// Whether any writes were emitted in chunks, or must be.
     #[must_use]
     pub fn is_staged(&self) -> bool {
-        self.fills || !self.staged.is_empty() || !self.rolled_back.is_empty()
+        self.needs_fill || !self.staged.is_empty() || !self.rolled_back.is_empty()
     }
 
-    /// Ends it: everything takes its position in `term`. What is staged keeps its order, which may have gaps where
-    /// sub-transactions were rolled back; the caller takes the last chunks out before.
+    /// Ends the transaction and assigns its writes their positions in `term`. Staged writes keep their indexes, with gaps where subtransactions were rolled back. The caller must take the last chunks first.
     #[must_use]
     pub fn end(
         self,
@@ -213,8 +211,7 @@ impl OpenTransaction {
     }
 }
 
-/// Whether a write must be the first of its chunk: its row is filled from another key's newest earlier write, which
-/// must have been handed over before it.
+/// Whether a write must start a new chunk: its row is filled from another key's latest earlier write, which must be emitted first.
 #[must_use]
 pub fn begins_chunk(op: &WriteOp) -> bool {
     matches!(op, WriteOp::Put { fill_from: Some(_), .. })

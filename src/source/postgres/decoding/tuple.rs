@@ -1,4 +1,4 @@
-//! Columns of pgoutput as rows, keys and writes.
+//! Converts pgoutput tuples to rows, keys and writes.
 
 use crate::limits::KEY_BYTES_MAX;
 use crate::problem::Problem;
@@ -9,36 +9,36 @@ use pg_walstream::protocol::{ColumnData, TupleData};
 /// What the updates and deletes of a published table carry of the old row.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReplicaIdentity {
-    /// The key columns, where the key changed.
+    /// The key columns, if the key changed.
     Key,
     Full,
-    /// Nothing that tells which row it was: the publisher refuses updates and deletes, or see [`Shape::unreadable`].
+    /// Nothing that identifies the row. Either the publisher rejects updates and deletes, or see [`TableLayout::unreadable`].
     Nothing,
 }
 
-/// The longest value that is sure to have a text: of a `bytea`, two characters a byte and a little more fit into a gibibyte.
+/// The longest value that is certain to have a text form: as a `bytea`, at two characters per byte plus overhead, it fits in 1 GiB.
 pub const ROW_VALUE_BYTES_MAX: usize = (1 << 29) - 16;
 
-/// Bytes of a key that is too long which are told.
-const KEY_BYTES_TOLD: usize = 40;
+/// How many bytes of an oversized key its error quotes.
+const KEY_BYTES_QUOTED: usize = 40;
 
-/// Why a change cannot be told.
+/// Why a change cannot be replicated.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct UnreadableChange {
     pub cause: Problem,
-    /// It is one row's own doing: once that is mended, a copy of the table says all.
-    pub is_of_row: bool,
+    /// Whether a single row is the cause. Once that row is fixed, recopying the table is sufficient.
+    pub is_row_specific: bool,
 }
 
 impl UnreadableChange {
-    fn of_row(cause: String) -> Self {
-        Self { cause: cause.into(), is_of_row: true }
+    fn row_specific(cause: String) -> Self {
+        Self { cause: cause.into(), is_row_specific: true }
     }
 }
 
 impl From<String> for UnreadableChange {
     fn from(cause: String) -> Self {
-        Self { cause: cause.into(), is_of_row: false }
+        Self { cause: cause.into(), is_row_specific: false }
     }
 }
 
@@ -48,84 +48,83 @@ impl From<&str> for UnreadableChange {
     }
 }
 
-/// What becomes of a key.
+/// A key and the operation on it.
 type KeyedOp = (Key, WriteOp);
 
-/// A table as its stream sends it.
+/// A table's schema and replica identity, as its stream sends it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Shape {
-    /// The log's numbers and the columns.
+pub struct TableLayout {
+    /// The columns, with the table's ID and version in the transaction log.
     pub schema: TableSchema,
     /// What identifies a row.
     pub identity: ReplicaIdentity,
-    /// Why updates and deletes that come cannot be followed, and what mends that.
+    /// Why incoming updates and deletes cannot be replicated, and the remedy.
     pub unreadable: Option<Problem>,
 }
 
-impl Shape {
-    /// Whether rows have no key of their own and are given one.
+impl TableLayout {
+    /// Whether rows have no key of their own and get a synthetic one.
     #[must_use]
-    pub fn keyless(&self) -> bool {
+    pub fn is_keyless(&self) -> bool {
         !self.schema.columns.iter().any(|column| column.key)
     }
 
-    /// The writes of an INSERT. `place` tells identical rows apart, where a row has no key: see [`Key::at_place`].
+    /// Returns the write for an INSERT. `origin` distinguishes identical rows without a key. See [`Key::with_origin`].
     ///
     /// # Errors
-    /// What does not fit the table's columns.
-    pub fn insert(&self, tuple: TupleData, stream: &str, place: (u64, u64)) -> Result<KeyedOp, UnreadableChange> {
+    /// The tuple does not match the table's columns.
+    pub fn insert(&self, tuple: TupleData, stream: &str, origin: (u64, u64)) -> Result<KeyedOp, UnreadableChange> {
         let cells = self.cells(tuple, None)?;
-        let key = self.row_key(&cells, stream, place)?;
+        let key = self.row_key(&cells, stream, origin)?;
         let row = Row { schema_version: self.schema.version, cells };
-        Ok((key, WriteOp::Put { row, fill_from: None, is_insert: !self.keyless() }))
+        Ok((key, WriteOp::Put { row, fill_from: None, is_insert: !self.is_keyless() }))
     }
 
-    /// The key of a row, its own or an invented one.
-    fn row_key(&self, cells: &[Cell], stream: &str, (place, nth): (u64, u64)) -> Result<Key, UnreadableChange> {
-        if self.keyless() { Ok(self.content(cells, stream).at_place(place, nth)) } else { self.key(cells) }
+    /// Returns a row's key, real or synthetic.
+    fn row_key(&self, cells: &[Cell], stream: &str, (wal_at, nth): (u64, u64)) -> Result<Key, UnreadableChange> {
+        if self.is_keyless() { Ok(self.content_key(cells, stream).with_origin(wal_at, nth)) } else { self.key(cells) }
     }
 
-    fn content(&self, cells: &[Cell], stream: &str) -> Key {
+    fn content_key(&self, cells: &[Cell], stream: &str) -> Key {
         Key::of_content(stream, &self.schema.columns, cells)
     }
 
-    /// Whether old rows are sent whole, where nothing else tells which one is meant.
+    /// Checks that old rows are sent in full, for a table whose rows cannot be identified otherwise.
     fn check_old_rows(&self) -> Result<(), UnreadableChange> {
         match (self.identity, &self.unreadable) {
             (ReplicaIdentity::Full, _) => Ok(()),
             (_, Some(unreadable)) => {
                 let message = format!("nothing tells which row an UPDATE or DELETE means: {}", unreadable.message);
-                Err(UnreadableChange { cause: unreadable.clone().with_message(message), is_of_row: false })
+                Err(UnreadableChange { cause: unreadable.clone().with_message(message), is_row_specific: false })
             }
             (_, None) => Err("an UPDATE or DELETE of a table without a key, which does not carry the old row".into()),
         }
     }
 
-    /// The end of one row without a key that holds this.
+    /// Returns the write that removes one keyless row with this content.
     fn remove(&self, old: Vec<Cell>, stream: &str) -> Result<KeyedOp, UnreadableChange> {
         self.check_old_rows()?;
-        let key = self.content(&old, stream);
+        let key = self.content_key(&old, stream);
         Ok((key, WriteOp::Remove(Row { schema_version: self.schema.version, cells: old })))
     }
 
-    /// The writes of an UPDATE: the old key and its end, when the key has changed; the new key and its Put. A row without a key
-    /// is another afterwards: one of its old content goes.
+    /// Returns the writes for an UPDATE: the removal of the old key if the key changed, and the new key with its Put. For a table without a key, one row with the old content is removed and a new row is added.
     ///
     /// # Errors
-    /// What does not fit the table's columns.
+    /// A tuple does not match the table's columns.
     pub fn update(
         &self,
         old: Option<TupleData>,
         new: TupleData,
         stream: &str,
-        place: (u64, u64),
+        origin: (u64, u64),
     ) -> Result<(Option<KeyedOp>, Key, WriteOp), UnreadableChange> {
-        if self.keyless() {
+        if self.is_keyless() {
             self.check_old_rows()?;
             let old =
                 self.cells(old.ok_or("an UPDATE of a table without a key, which does not carry the old row")?, None)?;
             let cells = self.cells(new, Some(&old))?;
-            let key = self.row_key(&cells, stream, place)?;
+            let key = self.row_key(&cells, stream, origin)?;
             return Ok((Some(self.remove(old, stream)?), key, self.put(cells, None)));
         }
         let old = old.map(|tuple| self.cells(tuple, None)).transpose()?;
@@ -138,21 +137,20 @@ impl Shape {
         Ok((old_key.map(|old| (old, WriteOp::Delete)), key, op))
     }
 
-    /// The writes of a DELETE.
+    /// Returns the write for a DELETE.
     ///
     /// # Errors
-    /// What does not fit the table's columns.
+    /// The tuple does not match the table's columns.
     pub fn delete(&self, old: TupleData, stream: &str) -> Result<KeyedOp, UnreadableChange> {
         let cells = self.cells(old, None)?;
-        if self.keyless() { self.remove(cells, stream) } else { Ok((self.key(&cells)?, WriteOp::Delete)) }
+        if self.is_keyless() { self.remove(cells, stream) } else { Ok((self.key(&cells)?, WriteOp::Delete)) }
     }
 
-    /// The key and row of a line of a copy, by its number. Another attempt's rows replace this one's, so the number is
-    /// enough to tell rows without a key apart.
+    /// Returns the key and row for a line of a copy. A later attempt replaces all rows of this one, so the line number is enough to distinguish rows without a key.
     ///
     /// # Errors
-    /// What does not fit the table's columns.
-    pub fn copied(&self, cells: Vec<Cell>, stream: &str, number: u64) -> Result<(Key, Row), UnreadableChange> {
+    /// The cells do not match the table's columns.
+    pub fn copied_row(&self, cells: Vec<Cell>, stream: &str, number: u64) -> Result<(Key, Row), UnreadableChange> {
         if cells.len() != self.schema.columns.len() {
             return Err(format!("{} columns where the table has {}", cells.len(), self.schema.columns.len()).into());
         }
@@ -164,15 +162,14 @@ impl Shape {
         WriteOp::Put { row: Row { schema_version: self.schema.version, cells }, fill_from, is_insert: false }
     }
 
-    /// The cells of a tuple. What was not sent is taken from the old row where that has it: all of it under identity
-    /// FULL, else the key columns (which are sent whenever the key is too long to stay in its row).
+    /// Returns a tuple's cells. Values that were not sent are taken from the old row if it has them: all columns under REPLICA IDENTITY FULL, otherwise the key columns (which are always sent if the key is stored out of line).
     fn cells(&self, tuple: TupleData, old: Option<&[Cell]>) -> Result<Vec<Cell>, UnreadableChange> {
         let columns = &self.schema.columns;
         if tuple.columns.len() != columns.len() {
             return Err(format!("{} columns where the table has {}", tuple.columns.len(), columns.len()).into());
         }
-        if let Some(place) = tuple.columns.iter().position(|column| column.data_type == b'b') {
-            return Err(UnreadableChange::of_row(no_text(self, &tuple, place)));
+        if let Some(position) = tuple.columns.iter().position(|column| column.data_type == b'b') {
+            return Err(UnreadableChange::row_specific(too_long_message(self, &tuple, position)));
         }
         let cell = |(index, data): (usize, ColumnData)| match data.data_type {
             b'n' => Ok(Cell::Null),
@@ -196,8 +193,8 @@ impl Shape {
         let texts: Vec<&Bytes> = texts.collect::<Result<_, _>>()?;
         let key = Key::from_columns(texts.iter().map(|text| &text[..]));
         if key.0.len() > KEY_BYTES_MAX {
-            let begin = texts.first().map(|text| String::from_utf8_lossy(&text[..text.len().min(KEY_BYTES_TOLD)]));
-            return Err(UnreadableChange::of_row(format!(
+            let begin = texts.first().map(|text| String::from_utf8_lossy(&text[..text.len().min(KEY_BYTES_QUOTED)]));
+            return Err(UnreadableChange::row_specific(format!(
                 "the key of the row ({}…) takes {} bytes, and the limit is {KEY_BYTES_MAX}: shorten it",
                 begin.unwrap_or_default(),
                 key.0.len()
@@ -207,13 +204,13 @@ impl Shape {
     }
 }
 
-/// What is said of a row with a value that has no text.
-fn no_text(shape: &Shape, tuple: &TupleData, place: usize) -> String {
-    let key = shape.schema.columns.iter().zip(&tuple.columns).filter(|(column, _)| column.key);
+/// Returns the error message for a row with a value that has no text form.
+fn too_long_message(layout: &TableLayout, tuple: &TupleData, index: usize) -> String {
+    let key = layout.schema.columns.iter().zip(&tuple.columns).filter(|(column, _)| column.key);
     let key = key.map(|(_, value)| String::from_utf8_lossy(&value.clone().into_bytes()).chars().take(40).collect());
     let key: Vec<String> = key.collect();
-    let column = shape.schema.columns.get(place).map_or("", |column| &column.name);
-    let bytes = tuple.columns.get(place).map_or(0, |value| value.clone().into_bytes().len());
+    let column = layout.schema.columns.get(index).map_or("", |column| &column.name);
+    let bytes = tuple.columns.get(index).map_or(0, |value| value.clone().into_bytes().len());
     format!(
         "column {column:?} of the row ({}) takes {bytes} bytes, which PostgreSQL cannot write as text (the limit is \
          {ROW_VALUE_BYTES_MAX}): delete the row at the source, or make the value shorter",
@@ -226,17 +223,17 @@ mod tests {
     use super::*;
     use crate::record::{Column, TableId};
 
-    fn shape(identity: ReplicaIdentity) -> Shape {
+    fn layout(identity: ReplicaIdentity) -> TableLayout {
         let column = |name: &str, key| Column { name: name.into(), type_name: "text".into(), key };
         let columns = vec![column("id", true), column("body", false), column("note", false)];
-        Shape {
+        TableLayout {
             schema: TableSchema { table: TableId(1), name: "public.t".into(), version: 4, columns },
             identity,
             unreadable: None,
         }
     }
 
-    /// `-` is NULL, `~` unchanged, everything else its text.
+    /// `-` is NULL, `~` is unchanged, and anything else is literal text.
     fn tuple(cells: [&str; 3]) -> TupleData {
         let column = |cell: &&str| match *cell {
             "-" => ColumnData::null(),
@@ -263,13 +260,13 @@ mod tests {
 
     #[test]
     fn an_update_that_keeps_its_key_is_one_put() {
-        let (old, at, op) = shape(ReplicaIdentity::Key).update(None, tuple(["1", "~", "-"]), "a", (7, 0)).unwrap();
+        let (old, at, op) = layout(ReplicaIdentity::Key).update(None, tuple(["1", "~", "-"]), "a", (7, 0)).unwrap();
         assert_eq!((old, at, cells(&op)), (None, key("1"), "1 ~ -".into()));
     }
 
     #[test]
     fn a_changed_key_deletes_the_old_one_and_fills_from_it() {
-        let (old, at, op) = shape(ReplicaIdentity::Key)
+        let (old, at, op) = layout(ReplicaIdentity::Key)
             .update(Some(tuple(["1", "-", "-"])), tuple(["2", "~", "n"]), "a", (7, 0))
             .unwrap();
         assert_eq!((old, at, cells(&op)), (Some((key("1"), WriteOp::Delete)), key("2"), "2 ~ n".into()));
@@ -278,7 +275,7 @@ mod tests {
 
     #[test]
     fn a_changed_key_without_unchanged_cells_fills_from_nowhere() {
-        let (old, _, op) = shape(ReplicaIdentity::Key)
+        let (old, _, op) = layout(ReplicaIdentity::Key)
             .update(Some(tuple(["1", "-", "-"])), tuple(["2", "b", "n"]), "a", (7, 0))
             .unwrap();
         assert_eq!(old, Some((key("1"), WriteOp::Delete)));
@@ -287,7 +284,7 @@ mod tests {
 
     #[test]
     fn a_long_key_that_did_not_change_is_taken_from_the_old_one() {
-        let (old, at, op) = shape(ReplicaIdentity::Key)
+        let (old, at, op) = layout(ReplicaIdentity::Key)
             .update(Some(tuple(["1", "-", "-"])), tuple(["~", "b", "~"]), "a", (7, 0))
             .unwrap();
         assert_eq!((old, at, cells(&op)), (None, key("1"), "1 b ~".into()), "NULLs of the old key are no values");
@@ -295,21 +292,21 @@ mod tests {
 
     #[test]
     fn identity_full_fills_everything_from_the_old_row() {
-        let shape = shape(ReplicaIdentity::Full);
-        let (old, at, op) = shape.update(Some(tuple(["1", "b", "-"])), tuple(["1", "~", "~"]), "a", (7, 0)).unwrap();
+        let layout = layout(ReplicaIdentity::Full);
+        let (old, at, op) = layout.update(Some(tuple(["1", "b", "-"])), tuple(["1", "~", "~"]), "a", (7, 0)).unwrap();
         assert_eq!((old, at, cells(&op)), (None, key("1"), "1 b -".into()));
-        assert_eq!(shape.delete(tuple(["1", "b", "-"]), "a").unwrap(), (key("1"), WriteOp::Delete));
+        assert_eq!(layout.delete(tuple(["1", "b", "-"]), "a").unwrap(), (key("1"), WriteOp::Delete));
     }
 
     #[test]
-    fn what_does_not_fit_is_an_error() {
-        let shape = shape(ReplicaIdentity::Key);
-        assert!(shape.delete(TupleData::new(vec![]), "a").unwrap_err().cause.message.contains("0 columns"));
-        assert!(shape.delete(tuple(["-", "b", "c"]), "a").unwrap_err().cause.message.contains("NULL"));
+    fn a_mismatched_tuple_is_an_error() {
+        let layout = layout(ReplicaIdentity::Key);
+        assert!(layout.delete(TupleData::new(vec![]), "a").unwrap_err().cause.message.contains("0 columns"));
+        assert!(layout.delete(tuple(["-", "b", "c"]), "a").unwrap_err().cause.message.contains("NULL"));
         assert!(
-            shape.update(None, tuple(["~", "b", "c"]), "a", (7, 0)).unwrap_err().cause.message.contains("not sent")
+            layout.update(None, tuple(["~", "b", "c"]), "a", (7, 0)).unwrap_err().cause.message.contains("not sent")
         );
         let binary = TupleData::new(vec![ColumnData::binary(vec![1]), ColumnData::null(), ColumnData::null()]);
-        assert!(shape.delete(binary, "a").unwrap_err().cause.message.contains("as text"));
+        assert!(layout.delete(binary, "a").unwrap_err().cause.message.contains("as text"));
     }
 }

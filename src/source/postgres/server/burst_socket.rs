@@ -1,8 +1,6 @@
 //! A socket that is read in bursts.
 //!
-//! A server sends every change by itself, and each packet wakes whoever polls the socket: at ten thousand transactions a
-//! second that costs more than to read them, and the server pays a part of it. So a socket that brings much is taken out of
-//! the poll. The kernel gathers what comes, and it is read every other millisecond, until it brings little again.
+//! A server sends every change separately, and each packet wakes the task that polls the socket. At ten thousand transactions per second, the wakeups cost more than the reads, and the server bears part of that cost. A busy socket is therefore deregistered from the reactor. The kernel buffers the incoming data, which is read every two milliseconds until the traffic drops.
 
 use crate::limits::{BURST_BYTES_PER_MS, BURST_PAUSE};
 use std::future::Future;
@@ -13,28 +11,28 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// A connection to a server that streams.
-pub struct Bursts {
+/// The socket of a replication connection.
+pub struct BurstSocket {
     socket: Socket,
     pause: Pin<Box<Sleep>>,
     load: Load,
-    /// What is read goes here first: the reader's own room would have to be zeroed before every read.
-    gathered: Box<[u8]>,
+    /// An intermediate read buffer. The caller's buffer would have to be zeroed before every read.
+    buffer: Box<[u8]>,
 }
 
-/// Bytes read at once: many frames a system call.
+/// The size of one read: many frames per system call.
 pub const READ_BYTES: usize = 64 << 10;
 
 enum Socket {
-    /// What comes wakes the reader.
-    Polled(TcpStream),
-    /// What comes wakes nobody; the reader looks after each pause.
-    Resting(std::net::TcpStream),
-    /// It could not be taken in or out of the poll.
+    /// Incoming data wakes the reader.
+    Registered(TcpStream),
+    /// Incoming data causes no wakeup. The reader checks after each pause.
+    Deregistered(std::net::TcpStream),
+    /// Registering or deregistering the socket failed.
     Lost,
 }
 
-/// How much a socket brings, judged anew every few milliseconds.
+/// A socket's throughput, reevaluated every few milliseconds.
 struct Load {
     since: Instant,
     bytes: usize,
@@ -52,39 +50,39 @@ impl Load {
     }
 }
 
-impl Bursts {
+impl BurstSocket {
     #[must_use]
     pub fn new(socket: TcpStream) -> Self {
         let since = Instant::now();
         let load = Load { since, bytes: 0, is_high: false };
-        let gathered = vec![0; READ_BYTES].into_boxed_slice();
-        Self { socket: Socket::Polled(socket), pause: Box::pin(sleep_until(since)), load, gathered }
+        let buffer = vec![0; READ_BYTES].into_boxed_slice();
+        Self { socket: Socket::Registered(socket), pause: Box::pin(sleep_until(since)), load, buffer }
     }
 
-    /// Takes the socket out of the poll.
-    fn rest(&mut self) -> io::Result<()> {
-        if let Socket::Polled(socket) = std::mem::replace(&mut self.socket, Socket::Lost) {
-            self.socket = Socket::Resting(socket.into_std()?);
+    /// Deregisters the socket from the reactor.
+    fn deregister(&mut self) -> io::Result<()> {
+        if let Socket::Registered(socket) = std::mem::replace(&mut self.socket, Socket::Lost) {
+            self.socket = Socket::Deregistered(socket.into_std()?);
         }
         self.pause.as_mut().reset(Instant::now() + BURST_PAUSE);
         Ok(())
     }
 
-    /// Takes it back into the poll.
-    fn wake(&mut self) -> io::Result<()> {
-        if let Socket::Resting(socket) = std::mem::replace(&mut self.socket, Socket::Lost) {
-            self.socket = Socket::Polled(TcpStream::from_std(socket)?);
+    /// Registers the socket with the reactor again.
+    fn register(&mut self) -> io::Result<()> {
+        if let Socket::Deregistered(socket) = std::mem::replace(&mut self.socket, Socket::Lost) {
+            self.socket = Socket::Registered(TcpStream::from_std(socket)?);
         }
         Ok(())
     }
 }
 
-impl AsyncRead for Bursts {
+impl AsyncRead for BurstSocket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
         loop {
             match &mut this.socket {
-                Socket::Polled(socket) => {
+                Socket::Registered(socket) => {
                     let before = into.filled().len();
                     if let Poll::Ready(read) = Pin::new(socket).poll_read(cx, into) {
                         this.load.bytes += into.filled().len() - before;
@@ -93,21 +91,21 @@ impl AsyncRead for Bursts {
                     if !this.load.is_high() {
                         return Poll::Pending;
                     }
-                    this.rest()?;
+                    this.deregister()?;
                 }
-                Socket::Resting(socket) => {
+                Socket::Deregistered(socket) => {
                     ready!(this.pause.as_mut().poll(cx));
-                    let room = into.remaining().min(this.gathered.len());
-                    match socket.read(&mut this.gathered[..room]) {
+                    let capacity = into.remaining().min(this.buffer.len());
+                    match socket.read(&mut this.buffer[..capacity]) {
                         Ok(read) => {
-                            into.put_slice(&this.gathered[..read]);
+                            into.put_slice(&this.buffer[..read]);
                             this.load.bytes += read;
                             return Poll::Ready(Ok(()));
                         }
                         Err(error) if error.kind() == ErrorKind::Interrupted => {}
                         Err(error) if error.kind() != ErrorKind::WouldBlock => return Poll::Ready(Err(error)),
                         Err(_) if this.load.is_high() => this.pause.as_mut().reset(Instant::now() + BURST_PAUSE),
-                        Err(_) => this.wake()?,
+                        Err(_) => this.register()?,
                     }
                 }
                 Socket::Lost => return Poll::Ready(Err(ErrorKind::NotConnected.into())),
@@ -116,16 +114,16 @@ impl AsyncRead for Bursts {
     }
 }
 
-impl AsyncWrite for Bursts {
+impl AsyncWrite for BurstSocket {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, from: &[u8]) -> Poll<io::Result<usize>> {
         let this = &mut *self;
         loop {
             match &mut this.socket {
-                Socket::Polled(socket) => return Pin::new(socket).poll_write(cx, from),
-                Socket::Resting(socket) => match socket.write(from) {
+                Socket::Registered(socket) => return Pin::new(socket).poll_write(cx, from),
+                Socket::Deregistered(socket) => match socket.write(from) {
                     Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                    // Whoever waits for room must be woken.
-                    Err(error) if error.kind() == ErrorKind::WouldBlock => this.wake()?,
+                    // A writer that waits for buffer space needs a wakeup.
+                    Err(error) if error.kind() == ErrorKind::WouldBlock => this.register()?,
                     written => return Poll::Ready(written),
                 },
                 Socket::Lost => return Poll::Ready(Err(ErrorKind::NotConnected.into())),
@@ -133,16 +131,16 @@ impl AsyncWrite for Bursts {
         }
     }
 
-    /// Nothing is kept back here.
+    /// Does nothing, because writes are not buffered here.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.wake()?;
+        self.register()?;
         match &mut self.socket {
-            Socket::Polled(socket) => Pin::new(socket).poll_shutdown(cx),
-            Socket::Resting(_) | Socket::Lost => Poll::Ready(Err(ErrorKind::NotConnected.into())),
+            Socket::Registered(socket) => Pin::new(socket).poll_shutdown(cx),
+            Socket::Deregistered(_) | Socket::Lost => Poll::Ready(Err(ErrorKind::NotConnected.into())),
         }
     }
 }
@@ -154,28 +152,28 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
-    async fn pair() -> (TcpStream, Bursts) {
+    async fn pair() -> (TcpStream, BurstSocket) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let server = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         server.set_nodelay(true).unwrap();
-        (server, Bursts::new(listener.accept().await.unwrap().0))
+        (server, BurstSocket::new(listener.accept().await.unwrap().0))
     }
 
-    impl Bursts {
-        fn is_resting(&self) -> bool {
-            matches!(self.socket, Socket::Resting(_))
+    impl BurstSocket {
+        fn is_deregistered(&self) -> bool {
+            matches!(self.socket, Socket::Deregistered(_))
         }
 
-        /// Whatever it brings from here on, for a while.
-        fn load(&mut self, is_high: bool) {
+        /// Forces the load to be high or low for a while.
+        fn set_load(&mut self, is_high: bool) {
             self.load = Load { since: Instant::now() + Duration::from_secs(60), bytes: 0, is_high };
         }
     }
 
     #[tokio::test]
-    async fn a_busy_socket_rests_and_loses_nothing() {
+    async fn a_busy_socket_is_deregistered_and_loses_nothing() {
         let (mut server, mut bursts) = pair().await;
-        bursts.load(true);
+        bursts.set_load(true);
         let sent = tokio::spawn(async move {
             for number in 0..5_000_u32 {
                 server.write_all(&number.to_be_bytes()).await.unwrap();
@@ -188,28 +186,28 @@ mod tests {
         for number in 0..5_000_u32 {
             assert_eq!(bursts.read_u32().await.unwrap(), number);
         }
-        assert!(bursts.is_resting(), "the first pause of the server was enough");
+        assert!(bursts.is_deregistered(), "the first pause of the server was enough");
         bursts.write_u8(7).await.unwrap();
         sent.await.unwrap();
         assert_eq!(bursts.read(&mut [0]).await.unwrap(), 0, "the end is seen");
-        assert!(bursts.is_resting());
+        assert!(bursts.is_deregistered());
     }
 
     #[tokio::test]
-    async fn it_rests_only_while_it_brings_much() {
+    async fn a_socket_is_deregistered_only_while_it_is_busy() {
         let (mut server, mut bursts) = pair().await;
         assert!(futures::poll!(std::pin::pin!(bursts.read_u8())).is_pending());
-        assert!(!bursts.is_resting());
-        bursts.load(true);
+        assert!(!bursts.is_deregistered());
+        bursts.set_load(true);
         assert!(futures::poll!(std::pin::pin!(bursts.read_u8())).is_pending());
-        assert!(bursts.is_resting());
-        bursts.load(false);
+        assert!(bursts.is_deregistered());
+        bursts.set_load(false);
         let later = tokio::spawn(async move {
             tokio::time::sleep(BURST_PAUSE * 5).await;
             server.write_u8(1).await.unwrap();
         });
         assert_eq!(bursts.read_u8().await.unwrap(), 1, "what comes wakes the reader again");
-        assert!(!bursts.is_resting());
+        assert!(!bursts.is_deregistered());
         later.await.unwrap();
     }
 

@@ -1,4 +1,4 @@
-//! What a node of a Citus cluster needs before its distributed tables can be read.
+//! The requirements that a Citus node must meet before its distributed tables can be read.
 
 use crate::postgres::login::Session;
 use crate::postgres::{Failure, Sql, citus_version, quote};
@@ -7,14 +7,14 @@ use crate::source::postgres::tables::relation::{self, PublishedRelation};
 use crate::source::postgres::tables::rules::TableRules;
 use std::ops::RangeInclusive;
 
-/// The major versions whose catalog and gids are known.
+/// The major versions whose catalog and gid format are supported.
 const VERSIONS: RangeInclusive<u32> = 12..=14;
 
 const OTHER_DECODER: &str =
     "SELECT FROM pg_catalog.current_setting('citus.enable_change_data_capture', true) AS capture
      WHERE capture = 'on' AND NOT pg_catalog.has_parameter_privilege('dynamic_library_path', 'SET')";
 
-/// What a publication lacks. Shards come and go, so only their whole schema will do.
+/// Lists what a publication lacks. Shards are created and dropped, so their entire schema must be published.
 const UNPUBLISHED: &str = "
     SELECT pg_catalog.string_agg(lacks, ', ' ORDER BY lacks) FROM pg_catalog.pg_publication p, LATERAL (
         SELECT pg_catalog.format('TABLES IN SCHEMA %I', n.nspname) FROM pg_catalog.pg_namespace n
@@ -26,27 +26,20 @@ const UNPUBLISHED: &str = "
     ) AS l (lacks)
     WHERE p.pubname = $1 AND NOT p.puballtables";
 
-/// Citus's change data capture puts its own decoder in pgoutput's place, which hides `pg_dist_transaction`. Without the right to
-/// undo that, [`faults`] says so.
-///
-/// # Errors
-/// What the server said.
+/// Restores the standard pgoutput. Citus's change data capture replaces it with a decoder that hides `pg_dist_transaction`. If the user lacks the privilege to undo that, [`setup_errors`] reports it.
 pub async fn use_plain_decoder(session: &mut impl Session) -> Result<(), Failure> {
     let captures = "SELECT pg_catalog.current_setting('citus.enable_change_data_capture', true)";
-    if session.ask(captures).await?.as_deref() != Some("on") {
+    if session.query_value(captures).await?.as_deref() != Some("on") {
         return Ok(());
     }
-    // Not by set_config, which also needs the right to read it.
-    match session.ask("SET dynamic_library_path = '$libdir'").await {
+    // Not `set_config`, which also requires the privilege to read the setting.
+    match session.query_value("SET dynamic_library_path = '$libdir'").await {
         Err(failure) if failure.code != "42501" => Err(failure),
         _ => Ok(()),
     }
 }
 
-/// The distributed tables that are replicated.
-///
-/// # Errors
-/// What the server said.
+/// Returns the replicated distributed tables.
 pub async fn replicated(
     sql: &mut Sql,
     publication: &str,
@@ -62,11 +55,8 @@ pub async fn replicated(
     Ok(tables)
 }
 
-/// Why the distributed ones among these tables cannot be replicated: each cause with the SQL that mends it, if any does.
-///
-/// # Errors
-/// What the server said.
-pub async fn faults(
+/// Returns why the distributed tables among these cannot be replicated: each cause with the SQL that fixes it, if any.
+pub async fn setup_errors(
     sql: &mut Sql,
     publication: &str,
     gids: &GidPattern,
@@ -86,10 +76,10 @@ pub async fn faults(
                      or grant the user SET ON PARAMETER dynamic_library_path";
         causes.push(cause.into());
     }
-    let mut faults: Vec<_> = causes.into_iter().map(|cause| (cause, String::new())).collect();
+    let mut errors: Vec<_> = causes.into_iter().map(|cause| (cause, String::new())).collect();
     let schemas: Vec<&str> = tables.iter().map(|table| table.shell.namespace.as_str()).collect();
-    faults.extend(unpublished(sql, publication, &schemas).await?);
-    Ok(faults)
+    errors.extend(unpublished(sql, publication, &schemas).await?);
+    Ok(errors)
 }
 
 fn unknown_version(version: &str) -> Option<String> {
@@ -104,11 +94,11 @@ fn unknown_version(version: &str) -> Option<String> {
 }
 
 async fn unpublished(sql: &mut Sql, publication: &str, schemas: &[&str]) -> Result<Option<(String, String)>, Failure> {
-    let lacks = sql.query(UNPUBLISHED, &[&publication, &schemas]).await?;
+    let missing = sql.query(UNPUBLISHED, &[&publication, &schemas]).await?;
     let all_kinds =
         "SELECT FROM pg_catalog.pg_publication WHERE pubname = $1 AND pubinsert AND pubupdate AND pubdelete";
-    let change = match lacks.first().and_then(|row| row.get::<_, Option<&str>>(0)) {
-        Some(lacks) => format!("ADD {lacks}"),
+    let change = match missing.first().and_then(|row| row.get::<_, Option<&str>>(0)) {
+        Some(missing) => format!("ADD {missing}"),
         None if sql.query(all_kinds, &[&publication]).await?.is_empty() => {
             "SET (publish = 'insert, update, delete, truncate')".to_owned()
         }
@@ -116,6 +106,6 @@ async fn unpublished(sql: &mut Sql, publication: &str, schemas: &[&str]) -> Resu
     };
     let cause = format!("publication {publication:?} lacks changes of Citus's shards, placements or transactions");
     let alter = format!("ALTER PUBLICATION {} {change}", quote(publication));
-    // Citus does not pass its own tables on to other nodes.
+    // Citus does not propagate this statement for its own tables to other nodes.
     Ok(Some((cause, format!("BEGIN; SET LOCAL citus.enable_ddl_propagation = off; {alter}; COMMIT;"))))
 }

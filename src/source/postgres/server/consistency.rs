@@ -1,38 +1,38 @@
-//! Whether a server decodes everything behind a position.
+//! Checks that a server decodes everything after a position.
 //!
-//! A slot's decoding begins with a snapshot that the server saved in `pg_logical/snapshots`. A slot that was copied to a standby comes
-//! without it. The server then waits until all transactions that ran have ended, and passes over whatever commits until then, with no
-//! error. Only its notices tell: they are read by where they were raised, because their words may be in any language.
+//! Decoding starts from a snapshot that the server saved in `pg_logical/snapshots`. A slot that was copied to a standby lacks that snapshot. The server then waits until all running transactions have ended, and silently skips whatever commits in the meantime. Only its notices reveal this. They are recognized by their source location, because their text may be in any language.
 
-use crate::postgres::{Failure, Said};
+use crate::postgres::{Failure, ServerMessage};
 use crate::source::postgres::decoding::frame::{lsn, parse_lsn};
 
-/// No server's: its code for a stream that would have a gap.
-pub const PASSED_OVER: &str = "UN001";
+/// untorn's own SQLSTATE for a stream that would have a gap. No server sends it.
+pub const STREAM_GAP: &str = "UN001";
 
 #[derive(Default)]
 pub struct ConsistencyWatch {
-    /// Everything that ends at or below was received before.
+    /// Everything that ends at or before this position was already received.
     received: u64,
-    /// The server decodes, and has no snapshot yet.
+    /// Whether the server is decoding but has no snapshot yet.
     is_building: bool,
 }
 
 impl ConsistencyWatch {
     #[must_use]
-    pub fn behind(received: u64) -> Self {
+    pub fn after(received: u64) -> Self {
         Self { received, is_building: false }
     }
 
+    /// Handles a notice from the server.
+    ///
     /// # Errors
-    /// The server has its snapshot too late.
-    pub fn on_notice(&mut self, said: &Said) -> Result<(), Failure> {
-        if said.routine == "CreateDecodingContext" {
+    /// The server's snapshot became consistent too late.
+    pub fn on_notice(&mut self, notice: &ServerMessage) -> Result<(), Failure> {
+        if notice.routine == "CreateDecodingContext" {
             self.is_building = true;
         }
-        // The steps before the last say how many transactions they wait for.
-        let waits = said.detail.as_ref().is_none_or(|detail| detail.contains(|c: char| c.is_ascii_digit()));
-        let consistent = position_in(&said.message).filter(|_| said.file == "snapbuild.c" && !waits);
+        // The notices before the final one contain the number of transactions that they wait for.
+        let waits = notice.detail.as_ref().is_none_or(|detail| detail.contains(|c: char| c.is_ascii_digit()));
+        let consistent = position_in(&notice.message).filter(|_| notice.file == "snapbuild.c" && !waits);
         if let Some(position) = consistent {
             self.on_position(position)?;
             self.is_building = false;
@@ -40,8 +40,10 @@ impl ConsistencyWatch {
         Ok(())
     }
 
+    /// Checks a position that the server has reached.
+    ///
     /// # Errors
-    /// The server has come this far without a snapshot.
+    /// The server has passed the received position without a snapshot.
     pub fn on_position(&self, position: u64) -> Result<(), Failure> {
         if !self.is_building || position <= self.received {
             return Ok(());
@@ -51,10 +53,10 @@ impl ConsistencyWatch {
              a failover to a slot that was only copied",
             lsn(self.received)
         );
-        Err(Failure::new(PASSED_OVER, message))
+        Err(Failure::new(STREAM_GAP, message))
     }
 
-    /// The blocks that follow begin at snapshots which this session has saved.
+    /// Handles the end of a block. Later blocks start from snapshots that this session has saved.
     ///
     /// # Errors
     /// The block ended without a snapshot.
@@ -73,21 +75,21 @@ fn position_in(message: &str) -> Option<u64> {
 mod tests {
     use super::*;
 
-    fn told(notices: &[[&str; 3]], then_at: u64) -> bool {
-        let mut watch = ConsistencyWatch::behind(0x200);
-        let mut hear = |[routine, message, detail]: &[&str; 3]| {
-            let (mut said, file) =
-                (Said::default(), if routine.starts_with("Snap") { "snapbuild.c" } else { "logical.c" });
+    fn is_consistent(notices: &[[&str; 3]], then_at: u64) -> bool {
+        let mut watch = ConsistencyWatch::after(0x200);
+        let mut receive = |[routine, message, detail]: &[&str; 3]| {
+            let (mut notice, file) =
+                (ServerMessage::default(), if routine.starts_with("Snap") { "snapbuild.c" } else { "logical.c" });
             [(b'R', routine), (b'M', message), (b'D', detail), (b'F', &file)]
                 .into_iter()
-                .for_each(|(k, v)| said.field(k, v));
-            watch.on_notice(&said)
+                .for_each(|(k, v)| notice.set_field(k, v));
+            watch.on_notice(&notice)
         };
-        notices.iter().try_for_each(&mut hear).and_then(|()| watch.on_position(then_at)).is_ok()
+        notices.iter().try_for_each(&mut receive).and_then(|()| watch.on_position(then_at)).is_ok()
     }
 
     #[test]
-    fn only_a_snapshot_at_or_below_what_was_received_will_do() {
+    fn the_snapshot_must_not_be_after_the_received_position() {
         let begins =
             ["CreateDecodingContext", "starting logical decoding", "Streaming after 0/100, reading WAL from 0/80."];
         let waits = [
@@ -101,8 +103,8 @@ mod tests {
             "保存されたスナップショットを使って開始します。",
         ];
         let late = ["SnapBuildFindSnapshot", "found consistent point at 0/2A8", "There are no running transactions."];
-        assert!(told(&[], 0x900), "a server that says nothing is believed");
-        assert!(told(&[begins, saved], 0x900) && told(&[begins, waits], 0x200));
-        assert!(!told(&[begins], 0x201) && !told(&[begins, waits], 0x201) && !told(&[begins, waits, late], 0));
+        assert!(is_consistent(&[], 0x900), "a server that says nothing is believed");
+        assert!(is_consistent(&[begins, saved], 0x900) && is_consistent(&[begins, waits], 0x200));
+        assert!(!is_consistent(&[begins], 0x201) && !is_consistent(&[begins, waits], 0x201) && !is_consistent(&[begins, waits, late], 0));
     }
 }

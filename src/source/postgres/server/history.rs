@@ -1,28 +1,22 @@
-//! Whether a server still has the history that was read from it.
+//! Checks that a server still has the history that was read from it.
 //!
-//! A server that comes back from a disk snapshot, or a standby that is promoted to a timeline number that was used before,
-//! has the same identity, and in time reaches the same positions. Its slot, however, is where it was before the histories
-//! parted. So whenever the slot is behind the checkpoint, the WAL between the two is decoded again, without consuming it, and
-//! must end with the commit that the log has recorded.
+//! A server that is restored from a disk snapshot, or a standby that is promoted to a previously used timeline number, has the same identity and eventually reaches the same positions. Its slot, however, is still where it was before the histories diverged. So whenever the slot is behind the checkpoint, the WAL between them is decoded again without being consumed, and must end with the commit that the transaction log has recorded.
 
-use super::slot::SlotReading;
+use super::slot::SlotReadOptions;
 use crate::postgres::{Failure, Sql, timestamp};
 use crate::record::LastCommit;
 use crate::source::postgres::decoding::commit_watch::end_of;
 use crate::source::postgres::decoding::frame::{PROTOCOL_VERSION, lsn};
 use pg_walstream::protocol::LogicalReplicationParser;
 
-/// The last transaction that ends between the slot's position and the checkpoint.
-///
-/// # Errors
-/// The server's error.
-pub async fn last_commit(sql: &mut Sql, slot: &SlotReading, checkpoint: u64) -> Result<Option<LastCommit>, Failure> {
-    // No value is converted on the way, so none can fail to be.
+/// Returns the last transaction that ends between the slot's position and the checkpoint.
+pub async fn last_commit(sql: &mut Sql, slot: &SlotReadOptions, checkpoint: u64) -> Result<Option<LastCommit>, Failure> {
+    // Disable encoding conversion, so that it cannot fail.
     sql.text("SET client_encoding = 'SQL_ASCII'").await?;
     let query = format!(
         "SELECT xid::text, data FROM {} WHERE lsn <= '{}' AND substr(data, 1, 1) IN ('C', 'P', 'K', 'r')
          ORDER BY lsn DESC LIMIT 1",
-        slot.peek(checkpoint),
+        slot.peek_call(checkpoint),
         lsn(checkpoint)
     );
     let rows = sql.query(&query, &[]).await?;
@@ -36,11 +30,11 @@ pub async fn last_commit(sql: &mut Sql, slot: &SlotReading, checkpoint: u64) -> 
     message.iter_mut().skip(fixed).filter(|byte| !byte.is_ascii()).for_each(|byte| *byte = b'?');
     let parsed =
         LogicalReplicationParser::with_protocol_version(PROTOCOL_VERSION).parse_wal_message_bytes(message.into());
-    let parsed = parsed.map_err(Failure::lost)?;
+    let parsed = parsed.map_err(Failure::connection)?;
     Ok(end_of(&parsed.message, row.get::<_, &str>(0).parse().unwrap_or_default()))
 }
 
-/// How the server's history differs, if it does. `found` is the answer of [`last_commit`] for a slot at `slot_at`.
+/// Describes how the server's history differs, if it does. `found` is the result of [`last_commit`] for a slot at `slot_at`.
 #[must_use]
 pub fn difference(logged: LastCommit, found: Option<LastCommit>, slot_at: u64) -> Option<String> {
     let is_in_overlap = logged.xid != 0 && logged.end > slot_at;
@@ -75,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn an_overlap_behind_the_logged_commit_must_be_empty() {
+    fn an_overlap_after_the_logged_commit_must_be_empty() {
         for logged in [commit(50, 7, 1000), LastCommit::unknown_upto(50)] {
             assert_eq!(difference(logged, None, 50), None);
             assert!(difference(logged, Some(commit(60, 8, 2000)), 50).is_some());

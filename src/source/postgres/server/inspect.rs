@@ -1,4 +1,4 @@
-//! What a server says of itself and of a slot, and whether a stream can be read from there.
+//! Reads the state of a server and its slot, and checks whether a stream can be read from it.
 
 use super::managed::{self, ManagedService};
 use crate::limits::{BLOCK_BYTES_MIN, FEEDBACK_INTERVAL};
@@ -8,31 +8,30 @@ use crate::source::SourceError;
 use crate::source::postgres::decoding::frame::{lsn, parse_lsn};
 use std::time::Duration;
 
-/// The oldest server that decodes prepared transactions for us.
+/// The oldest server version that can send prepared transactions to untorn.
 pub const VERSION_MIN: i32 = 150_000;
 
-/// The oldest server that decodes its WAL at `wal_level = replica`, too, as soon as there is a slot.
+/// The oldest server version that also supports logical decoding at `wal_level = replica`, once a slot exists.
 const REPLICA_IS_ENOUGH_FROM: i32 = 190_000;
 
-/// What a server says of itself and of a slot.
+/// The state of a server and its slot.
 #[derive(Debug, Clone)]
-pub struct ServerFacts {
+pub struct ServerInfo {
     /// `server_version_num`.
     pub version: i32,
     /// Its `wal_level`.
     pub wal_level: String,
-    /// Whose server it is, where it is a managed one.
+    /// The managed service that hosts the server, if any.
     pub service: Option<&'static ManagedService>,
     /// Whether it is a standby.
-    pub standby: bool,
+    pub is_standby: bool,
     /// Whether the publication exists.
-    pub publication: bool,
-    /// How far it has flushed its WAL; zero on a standby.
+    pub has_publication: bool,
+    /// The WAL flush position. Zero on a standby.
     pub flushed: u64,
-    /// How often to tell the server that we live: its `wal_sender_timeout` leaves room for three times that.
-    pub feedback: Duration,
-    /// Whether the slot sends nothing that certain standbys have not got yet, as `synchronized_standby_slots` says. A copy of the slot
-    /// would not wait for them.
+    /// How often to send a status update. At most a third of `wal_sender_timeout`.
+    pub feedback_interval: Duration,
+    /// Whether the slot sends only what the standbys in `synchronized_standby_slots` have received. A copy of the slot would not wait for them.
     pub waits_for_standbys: bool,
     /// The slot, if it exists.
     pub slot: Option<Slot>,
@@ -43,7 +42,7 @@ pub struct ServerFacts {
 pub struct Slot {
     /// Its output plugin; empty for a physical slot.
     pub plugin: String,
-    /// The process that reads it, or its copy.
+    /// The process that reads the slot or its copy.
     pub active_pid: Option<i32>,
     /// `reserved`, `extended`, `unreserved` or `lost`.
     pub wal_status: String,
@@ -51,27 +50,27 @@ pub struct Slot {
     pub two_phase: bool,
     /// The database that it decodes; empty for a physical slot.
     pub database: String,
-    /// Up to where its reader said that it needs nothing again: the server sends nothing below.
+    /// The position that its reader has confirmed. The server sends nothing before it.
     pub confirmed: u64,
-    /// Why it is lost, as servers since 17 say it; empty where they do not.
-    pub reason: String,
-    /// It was lost on a standby, as servers of version 16 say it.
+    /// Why the slot was invalidated. Empty before PostgreSQL 17.
+    pub invalidation_reason: String,
+    /// Whether the slot was invalidated on a standby, as PostgreSQL 16 reports it.
     pub conflicting: bool,
-    /// Somebody decoded a transaction from it, as far as the server's statistics go back.
+    /// Whether any transaction was decoded from the slot, as far back as the server's statistics go.
     pub was_read: bool,
 }
 
 impl Slot {
-    /// Whether it is as untorn makes them. Patroni and others make theirs without two-phase.
+    /// Whether the slot looks like one of untorn's. Patroni and others create theirs without two-phase decoding.
     #[must_use]
     pub fn is_ours(&self) -> bool {
         self.plugin == "pgoutput" && self.two_phase
     }
 
-    /// Why a slot that is lost is so, and what keeps the next one.
+    /// Returns why the slot was lost, and how to prevent that next time.
     #[must_use]
-    pub fn lost(&self) -> String {
-        let why = match self.reason.as_str() {
+    pub fn loss_reason(&self) -> String {
+        let why = match self.invalidation_reason.as_str() {
             "idle_timeout" => "nobody read it for idle_replication_slot_timeout; raise that setting",
             "rows_removed" => {
                 "rows of the catalog that it needs were removed while its server was a standby; set hot_standby_feedback = on at standbys"
@@ -88,21 +87,18 @@ impl Slot {
     }
 }
 
-/// What a slot's copy is called, in SQL. Whoever looks whether a slot is in use finds it by that name.
+/// Returns the SQL expression for the name of a slot's copy. Checks for whether a slot is in use find the copy by this name.
 #[must_use]
 pub fn copy_name(slot: &str) -> String {
-    // Not by md5, which a server in FIPS mode refuses.
+    // Not md5, which a server in FIPS mode rejects.
     format!("('untorn_behind_' || pg_catalog.to_hex(pg_catalog.hashtextextended({slot}::text, 0)))::name")
 }
 
-/// Asks a server for what a stream needs to know of it.
-///
-/// # Errors
-/// What the server said.
-pub async fn inspect(sql: &mut Sql, publication: &str, slot: &str) -> Result<ServerFacts, Failure> {
+/// Reads what a stream needs to know about a server.
+pub async fn inspect(sql: &mut Sql, publication: &str, slot: &str) -> Result<ServerInfo, Failure> {
     let version = sql.text("SHOW server_version_num").await?.and_then(|text| text.parse().ok()).unwrap_or_default();
     let wal_level = sql.text("SHOW wal_level").await?.unwrap_or_default();
-    let service = ManagedService::of(sql).await?;
+    let service = ManagedService::detect(sql).await?;
     let standby = sql.text("SELECT pg_catalog.pg_is_in_recovery()").await?.as_deref() == Some("t");
     let flushed = if standby { None } else { sql.text("SELECT pg_catalog.pg_current_wal_flush_lsn()").await? };
     let timeout = sql.text("SELECT setting FROM pg_catalog.pg_settings WHERE name = 'wal_sender_timeout'").await?;
@@ -138,36 +134,36 @@ pub async fn inspect(sql: &mut Sql, publication: &str, slot: &str) -> Result<Ser
             two_phase: row.get(3),
             database: row.get(4),
             confirmed: parse_lsn(row.get(5)).unwrap_or_default(),
-            reason: row.get(6),
+            invalidation_reason: row.get(6),
             conflicting: row.get(7),
             was_read: row.get(8),
         })
     };
-    Ok(ServerFacts {
+    Ok(ServerInfo {
         version,
         waits_for_standbys,
         wal_level,
         service,
-        standby,
-        publication: !found.is_empty(),
+        is_standby: standby,
+        has_publication: !found.is_empty(),
         flushed: flushed.as_deref().and_then(parse_lsn).unwrap_or_default(),
-        feedback: timeout.map_or(FEEDBACK_INTERVAL, |timeout| FEEDBACK_INTERVAL.min(timeout / 3)),
+        feedback_interval: timeout.map_or(FEEDBACK_INTERVAL, |timeout| FEEDBACK_INTERVAL.min(timeout / 3)),
         slot,
     })
 }
 
-impl ServerFacts {
-    /// Whether so much lies behind a position that it is worth to be read in blocks.
+impl ServerInfo {
+    /// Whether enough WAL follows `after` to make reading in blocks worthwhile.
     #[must_use]
     pub fn is_far_ahead_of(&self, after: u64) -> bool {
         let confirmed = self.slot.as_ref().map_or(0, |slot| slot.confirmed);
         self.flushed.saturating_sub(after.max(confirmed)) >= BLOCK_BYTES_MIN
     }
 
-    /// Whether a copy of the slot answers the same as the slot.
+    /// Whether reading a copy of the slot in blocks gives the same result as streaming the slot.
     #[must_use]
-    pub fn answers_in_blocks(&self) -> bool {
-        // Before these a slot that forgets without decoding lets rows of the catalog go that it needs.
+    pub fn supports_blocks(&self) -> bool {
+        // Before these versions, advancing a slot without decoding allows catalog rows that it still needs to be removed.
         let keeps_catalog = match self.version / 10_000 {
             15 => self.version >= 150_013,
             16 => self.version >= 160_009,
@@ -179,41 +175,41 @@ impl ServerFacts {
 
     /// Whether its WAL can be decoded.
     #[must_use]
-    pub fn decodes(&self) -> bool {
+    pub fn can_decode(&self) -> bool {
         self.wal_level == "logical" || self.wal_level == "replica" && self.version >= REPLICA_IS_ENOUGH_FROM
     }
 
-    /// Whether a stream can be read at all.
+    /// Checks that a stream can be read from this server at all.
     ///
     /// # Errors
-    /// The first thing that must be mended, with what to run.
-    pub fn suits(&self, server: &Server, publication: &str) -> Result<(), SourceError> {
-        let fault = |message: String| server.problem(Kind::SourceError, message);
+    /// The first problem that must be fixed, with its remedy.
+    pub fn check_usable(&self, server: &Server, publication: &str) -> Result<(), SourceError> {
+        let error = |message: String| server.problem(Kind::SourceError, message);
         Err(SourceError::Stop(if self.version < VERSION_MIN {
-            fault(format!("the server's version is {}; PostgreSQL 15 or newer is needed", self.version))
-        } else if self.standby {
-            fault(STANDBY.to_owned())
-        } else if !self.decodes() {
-            let (words, sql) = managed::set(self.service, "wal_level", "logical");
-            let message = format!("wal_level is {}, not logical{words}", self.wal_level);
-            fault(message).with_remedy("change it, and restart the server").with_sql(sql)
-        } else if !self.publication {
+            error(format!("the server's version is {}; PostgreSQL 15 or newer is needed", self.version))
+        } else if self.is_standby {
+            error(STANDBY_MESSAGE.to_owned())
+        } else if !self.can_decode() {
+            let (hint, sql) = managed::how_to_set(self.service, "wal_level", "logical");
+            let message = format!("wal_level is {}, not logical{hint}", self.wal_level);
+            error(message).with_remedy("change it, and restart the server").with_sql(sql)
+        } else if !self.has_publication {
             no_publication(server, publication)
         } else {
             return Ok(());
         }))
     }
 
-    /// Whether the slot still carries what comes after a position.
+    /// Checks that the slot still has everything after `after`.
     ///
     /// # Errors
-    /// Why it does not, and what to run.
-    pub fn can_resume(&self, server: &Server, name: &str, after: u64) -> Result<(), SourceError> {
+    /// It does not. The error has the reason and a remedy.
+    pub fn check_resumable(&self, server: &Server, name: &str, after: u64) -> Result<(), SourceError> {
         let lost = |message: String| server.problem(Kind::SlotLost, message);
         Err(SourceError::Stop(match &self.slot {
-            None => lost(format!("slot {name:?} is gone, and its unread changes are lost. {PATRONI}")),
+            None => lost(format!("slot {name:?} is gone, and its unread changes are lost. {PATRONI_HINT}")),
             Some(slot) if slot.wal_status == "lost" => {
-                lost(format!("slot {name:?} is lost, and its unread changes are gone: {}", slot.lost()))
+                lost(format!("slot {name:?} is lost, and its unread changes are gone: {}", slot.loss_reason()))
             }
             Some(slot) if slot.plugin != "pgoutput" => {
                 let message = format!("slot {name:?} was not created by untorn (plugin {:?})", slot.plugin);
@@ -221,7 +217,7 @@ impl ServerFacts {
             }
             Some(slot) if !slot.two_phase => lost(format!(
                 "slot {name:?} is another one than untorn made, without two-phase; that one is gone, and its unread changes \
-                 are lost. {PATRONI}"
+                 are lost. {PATRONI_HINT}"
             )),
             Some(Slot { active_pid: Some(pid), .. }) => {
                 let message = format!("slot {name:?} is in use by process {pid}");
@@ -248,15 +244,15 @@ impl ServerFacts {
     }
 }
 
-/// Who drops slots that nobody else does.
-pub const PATRONI: &str = "Patroni, if it runs this server, drops slots that it does not know, and makes others in their place: name \
+/// The hint for a missing slot: Patroni drops slots that it does not know.
+pub const PATRONI_HINT: &str = "Patroni, if it runs this server, drops slots that it does not know, and makes others in their place: name \
     this one in its ignore_slots or slots";
 
-/// What is said of a server that takes no writes.
-pub const STANDBY: &str = "the server is a standby; name the primary in the URL, or both: untorn reads from the one that takes \
+/// The error message for a server that is a standby.
+pub const STANDBY_MESSAGE: &str = "the server is a standby; name the primary in the URL, or both: untorn reads from the one that takes \
     writes (postgres://USER@PRIMARY,STANDBY/DATABASE)";
 
-/// What is said where a publication is not there.
+/// Returns the problem for a missing publication.
 #[must_use]
 pub fn no_publication(server: &Server, publication: &str) -> Problem {
     (server.problem(Kind::PublicationMissing, format!("publication {publication:?} does not exist")))

@@ -1,26 +1,26 @@
-//! Managed services: their servers have no superuser and no `ALTER SYSTEM`, and are set elsewhere.
+//! Managed services. Their servers have no superuser and no `ALTER SYSTEM`, and are configured elsewhere.
 
 use crate::postgres::{Failure, Sql};
 
-/// A service whose catalog tells it.
+/// A managed service that can be detected from the catalog.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ManagedService {
     /// A role that only its servers have.
     role: &'static str,
-    /// What it is called.
+    /// The service's display name.
     name: &'static str,
-    /// Where its servers are set.
-    place: &'static str,
-    /// What there stands for `wal_level = logical`.
+    /// Where its servers are configured.
+    settings_location: &'static str,
+    /// Its equivalent of `wal_level = logical`.
     logical: &'static str,
-    /// A role whose members may replicate, where nobody can be given the attribute.
-    pub replicates: Option<&'static str>,
+    /// A role whose members may replicate, if the REPLICATION attribute cannot be granted.
+    pub replication_role: Option<&'static str>,
 }
 
-/// The first whose role is there counts: AlloyDB has Cloud SQL's, too.
+/// The first service whose role exists wins, because AlloyDB also has Cloud SQL's role.
 const SERVICES: [ManagedService; 8] = [
     ManagedService {
-        replicates: Some("rds_replication"),
+        replication_role: Some("rds_replication"),
         ..service("rds_superuser", "Amazon RDS", "the parameter group", "rds.logical_replication = 1")
     },
     service("alloydbsuperuser", "AlloyDB", "the instance's flags", "alloydb.logical_decoding = on"),
@@ -37,16 +37,13 @@ const SERVICES: [ManagedService; 8] = [
     service("doadmin", "DigitalOcean", "the cluster's configuration", "wal_level = logical"),
 ];
 
-const fn service(role: &'static str, name: &'static str, place: &'static str, logical: &'static str) -> ManagedService {
-    ManagedService { role, name, place, logical, replicates: None }
+const fn service(role: &'static str, name: &'static str, settings_location: &'static str, logical: &'static str) -> ManagedService {
+    ManagedService { role, name, settings_location, logical, replication_role: None }
 }
 
 impl ManagedService {
-    /// Whose server it is; `None` where it is somebody's own.
-    ///
-    /// # Errors
-    /// What the server said.
-    pub async fn of(sql: &mut Sql) -> Result<Option<&'static Self>, Failure> {
+    /// Detects the service that hosts the server. Returns `None` for a self-hosted server.
+    pub async fn detect(sql: &mut Sql) -> Result<Option<&'static Self>, Failure> {
         let roles: Vec<&str> = SERVICES.iter().map(|service| service.role).collect();
         let rows =
             sql.query("SELECT rolname::text FROM pg_catalog.pg_roles WHERE rolname = ANY ($1)", &[&roles]).await?;
@@ -55,11 +52,11 @@ impl ManagedService {
     }
 }
 
-/// How a setting is changed: where in words that end a sentence, or the statement.
+/// Returns how to change a setting: a hint to append to a message (managed services), or a statement (other servers).
 #[must_use]
-pub fn set(service: Option<&ManagedService>, setting: &str, value: &str) -> (String, String) {
+pub fn how_to_set(service: Option<&ManagedService>, setting: &str, value: &str) -> (String, String) {
     match service {
-        Some(ManagedService { name, place, logical, .. }) => {
+        Some(ManagedService { name, settings_location: place, logical, .. }) => {
             let what = if setting == "wal_level" { (*logical).to_owned() } else { format!("{setting} = {value}") };
             (format!("; {name} has it in {place}: {what}"), String::new())
         }
@@ -78,17 +75,17 @@ mod tests {
     #[test]
     fn a_setting_is_changed_where_the_service_has_it() {
         let sql = |text: &str| (String::new(), text.to_owned());
-        assert_eq!(set(None, "wal_level", "logical"), sql("ALTER SYSTEM SET wal_level = 'logical';"));
-        assert_eq!(set(None, "max_wal_senders", "20"), sql("ALTER SYSTEM SET max_wal_senders = 20;"));
-        let words = |role: &str, setting, value| {
+        assert_eq!(how_to_set(None, "wal_level", "logical"), sql("ALTER SYSTEM SET wal_level = 'logical';"));
+        assert_eq!(how_to_set(None, "max_wal_senders", "20"), sql("ALTER SYSTEM SET max_wal_senders = 20;"));
+        let hint = |role: &str, setting, value| {
             let service = SERVICES.iter().find(|service| service.role == role);
-            let (words, sql) = set(service, setting, value);
+            let (hint, sql) = how_to_set(service, setting, value);
             assert_eq!(sql, "", "{role} takes no ALTER SYSTEM");
-            words
+            hint
         };
         let rds = "; Amazon RDS has it in the parameter group: rds.logical_replication = 1";
-        assert_eq!(words("rds_superuser", "wal_level", "logical"), rds);
+        assert_eq!(hint("rds_superuser", "wal_level", "logical"), rds);
         let flags = "; Cloud SQL has it in the instance's flags: max_wal_senders = 20";
-        assert_eq!(words("cloudsqlsuperuser", "max_wal_senders", "20"), flags);
+        assert_eq!(hint("cloudsqlsuperuser", "max_wal_senders", "20"), flags);
     }
 }

@@ -1,15 +1,14 @@
-//! A source's server: the ways to it (`session`, `wire`), what it says of itself (`inspect`, `managed`, `citus`), whether a
-//! stream may go on there after a failover or an upgrade (`failover`, `upgrade`, `read_servers`, `consistency`), and its slot (`slot`, `holders`).
+//! A source server: connections to it (`session`, `wire`), its properties (`inspect`, `managed`, `citus`), whether a stream may continue after a failover or an upgrade (`failover`, `upgrade`, `tracker`, `consistency`), and its slot (`slot`, `slot_sessions`).
 
 mod burst_socket;
 pub mod citus;
 pub mod consistency;
 pub mod failover;
 pub mod history;
-pub mod holders;
+pub mod slot_sessions;
 pub mod inspect;
 pub mod managed;
-pub mod read_servers;
+pub mod tracker;
 mod session;
 pub mod slot;
 pub mod upgrade;

@@ -1,4 +1,4 @@
-//! A source server's sessions: for SQL, and for replication commands.
+//! Opens SQL and replication sessions on a source server.
 
 use super::citus;
 use super::wire::ReplicationSession;
@@ -7,64 +7,57 @@ use crate::postgres::{Failure, Sql, Target, pool, settings};
 use crate::source::SourceError;
 use std::time::Duration;
 
-/// What sessions with a source set beside what all do.
-const SOURCE: [(&str, &str); 3] = [
-    settings::IN_FULL,
-    // They only read, and a slot can be created all the same.
+/// The settings of source sessions, in addition to those of all sessions.
+const SOURCE_SETTINGS: [(&str, &str); 3] = [
+    settings::QUALIFIED_NAMES,
+    // These sessions only read, but must be able to create a slot.
     ("default_transaction_read_only", "off"),
     // Citus hides its shards from the catalog.
     ("citus.show_shards_for_app_name_prefixes", "*"),
 ];
 
-/// While a server passes over what is not published, it reads our answers only after half of its timeout; and without one a
-/// connection that died without a word keeps its slot in use for hours.
-const HEARS_US: &str = "SELECT pg_catalog.set_config(name, '60s', false) FROM pg_catalog.pg_settings
+/// Caps `wal_sender_timeout` at 60 s. While a server skips unpublished changes, it reads status updates only after half of that timeout. Without a timeout, a silently dead connection keeps its slot in use for hours.
+const CAP_SENDER_TIMEOUT: &str = "SELECT pg_catalog.set_config(name, '60s', false) FROM pg_catalog.pg_settings
      WHERE name = 'wal_sender_timeout' AND setting::int NOT BETWEEN 1 AND 60000";
 
 impl Target {
-    /// A session for SQL.
-    ///
-    /// # Errors
-    /// Why there is none, as a stream reports it.
+    /// Opens an SQL session.
     pub async fn session(&self) -> Result<Sql, SourceError> {
-        let session = self.sql_with(&SOURCE).await;
-        session.map_err(|failure| if pool::is_refused(&failure) { pooled("") } else { failure }.at(&self.label()))
+        let session = self.sql_with(&SOURCE_SETTINGS).await;
+        session.map_err(|failure| if pool::is_pooler_rejection(&failure) { pooler_error("") } else { failure }.to_source_error(&self.label()))
     }
 
-    /// A session for replication commands; a lock that cannot be had within `lock_timeout` fails its command.
-    ///
-    /// # Errors
-    /// Why there is none, as a stream reports it.
+    /// Opens a replication session. A command fails if it cannot acquire a lock within `lock_timeout`.
     pub async fn replication(&self, lock_timeout: Duration) -> Result<ReplicationSession, SourceError> {
-        self.replicating(lock_timeout).await.map_err(|failure| failure.at(&self.label()))
+        self.open_replication(lock_timeout).await.map_err(|failure| failure.to_source_error(&self.label()))
     }
 
-    async fn replicating(&self, lock_timeout: Duration) -> Result<ReplicationSession, Failure> {
+    async fn open_replication(&self, lock_timeout: Duration) -> Result<ReplicationSession, Failure> {
         let (mut session, process) = match self.open::<ReplicationSession>().await {
-            // What PgBouncer answers before version 1.23, and others for good.
+            // The response of PgBouncer before version 1.23, and of other poolers.
             Err(failure) if failure.message.contains("unsupported startup parameter") => {
-                return Err(pooled(&format!(" ({})", failure.message)));
+                return Err(pooler_error(&format!(" ({})", failure.message)));
             }
             opened => opened?,
         };
-        // A pooler may let a session in as one for SQL.
-        if session.process() != process && session.command("IDENTIFY_SYSTEM").await.is_err() {
-            return Err(pooled(""));
+        // A pooler may accept the session, but as an SQL session.
+        if session.backend_pid() != process && session.command("IDENTIFY_SYSTEM").await.is_err() {
+            return Err(pooler_error(""));
         }
         let lock_timeout = lock_timeout.as_millis().to_string();
-        let settings = [&SOURCE[..], &[("lock_timeout", &lock_timeout)]].concat();
-        session.command(&settings::set(&settings)).await?;
-        session.command(HEARS_US).await?;
+        let settings = [&SOURCE_SETTINGS[..], &[("lock_timeout", &lock_timeout)]].concat();
+        session.command(&settings::statement(&settings)).await?;
+        session.command(CAP_SENDER_TIMEOUT).await?;
         citus::use_plain_decoder(&mut session).await?;
         Ok(session)
     }
 }
 
-/// A URL that no changes can be read from, with what was said there.
-fn pooled(said: &str) -> Failure {
+/// Returns the error for a URL that leads to a connection pooler. `detail` is the pooler's own message.
+fn pooler_error(detail: &str) -> Failure {
     let message = format!(
         "the URL leads to a connection pooler (PgBouncer, Supavisor, pgcat, RDS Proxy or the like), and changes can only be read from \
-         the server itself: write its own address{said}"
+         the server itself: write its own address{detail}"
     );
     Failure::new("08P01", message)
 }

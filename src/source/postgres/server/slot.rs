@@ -1,8 +1,8 @@
-//! Slots: how one is created, and how it is read.
+//! Creating and reading replication slots.
 
 use super::failover::ServerIdentity;
 use super::inspect::{copy_name, inspect};
-use crate::limits::{PATIENCE_MAX, SLOT_LOCK_TIMEOUT};
+use crate::limits::{GROWING_TIMEOUT_MAX, SLOT_LOCK_TIMEOUT};
 use crate::postgres::{Failure, Sql, Target, literal, quote};
 use crate::problem::Kind;
 use crate::source::SourceError;
@@ -13,12 +13,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
-/// The oldest server whose standbys keep a slot that decodes prepared transactions, where they are told to.
+/// The oldest server version whose standbys can be configured to synchronize a two-phase slot.
 const FAILOVER_FROM: i32 = 180_000;
 
 /// A slot that was just created.
 pub struct SlotWithSnapshot {
-    /// Its consistent point: it carries every transaction that commits above.
+    /// The slot's consistent point. The slot carries every transaction that commits after it.
     pub start: u64,
     /// See [`ServerIdentity`].
     pub identity: String,
@@ -26,43 +26,37 @@ pub struct SlotWithSnapshot {
     pub snapshot: Sql,
 }
 
-/// A session that has the right to make the slot, or to drop one that was not finished, as long as it lives; `None` while
-/// another one has it.
-///
-/// # Errors
-/// What the server said.
-pub async fn making(target: &Target, slot: &str) -> Result<Option<Sql>, SourceError> {
+/// Tries to take the lock for creating the slot or dropping an unfinished one. Returns the session that holds the lock for its lifetime, or `None` if another session holds it.
+pub async fn try_lock_creation(target: &Target, slot: &str) -> Result<Option<Sql>, SourceError> {
     let mut sql = target.session().await?;
-    let take = "SELECT pg_catalog.pg_try_advisory_lock(pg_catalog.hashtextextended($1, 0))";
-    let taken = sql.query(take, &[&making_lock(slot)]).await;
-    let taken = taken.map_err(|failure| failure.at(&target.label()))?;
-    Ok(taken.first().is_some_and(|row| row.get(0)).then_some(sql))
+    let query = "SELECT pg_catalog.pg_try_advisory_lock(pg_catalog.hashtextextended($1, 0))";
+    let locked = sql.query(query, &[&creation_lock_name(slot)]).await;
+    let locked = locked.map_err(|failure| failure.to_source_error(&target.label()))?;
+    Ok(locked.first().is_some_and(|row| row.get(0)).then_some(sql))
 }
 
-/// The text whose hash is the advisory lock of [`making`].
-pub(super) fn making_lock(slot: &str) -> String {
+/// Returns the text whose hash is the advisory lock of [`try_lock_creation`].
+pub(super) fn creation_lock_name(slot: &str) -> String {
     format!("untorn makes slot {slot}")
 }
 
-/// Creates the slot; one of that name that nobody reads is dropped first, because its copy was cut off, unless it begins at
-/// `rivals_from` or later. From the moment on in which the server may have made it, `unfinished` is set: a creation that is cut off
-/// goes on at the server.
+/// Creates the slot. An inactive slot with the same name is left over from an interrupted copy and is dropped first, unless it starts at or after `successor_lsn`. `unfinished` is set as soon as the server may have created the slot, because an interrupted creation continues on the server.
 ///
 /// # Errors
-/// Why it cannot be created, and what to run.
+/// The slot cannot be created. The error has the reason and a remedy.
 pub async fn create(
     target: &Target,
     publication: &str,
     slot: &str,
-    rivals_from: u64,
-    patience: &GrowingTimeout,
+    successor_lsn: u64,
+    timeout: &GrowingTimeout,
     unfinished: &AtomicBool,
 ) -> Result<SlotWithSnapshot, SourceError> {
     let label = target.label();
-    let at = |failure: Failure| failure.at(&label);
+    let to_error = |failure: Failure| failure.to_source_error(&label);
     let mut sql = target.session().await?;
-    let server = inspect(&mut sql, publication, slot).await.map_err(at)?;
-    server.suits(&label, publication)?;
+    let server = inspect(&mut sql, publication, slot).await.map_err(to_error)?;
+    server.check_usable(&label, publication)?;
     if let Some(old) = server.slot {
         if let Some(pid) = old.active_pid {
             return Err(SourceError::Retry(
@@ -75,10 +69,10 @@ pub async fn create(
                 format!("slot {slot:?} belongs to something else (plugin {:?}); choose another name", old.plugin),
             )));
         }
-        // One statement: this process may be frozen between two.
+        // One statement, because this process could be frozen between two.
         let drop = "SELECT pg_catalog.pg_drop_replication_slot(slot_name) FROM pg_catalog.pg_replication_slots
             WHERE slot_name = $1 AND (restart_lsn >= $2::text::pg_lsn) IS NOT TRUE";
-        if sql.query(drop, &[&slot, &lsn(rivals_from)]).await.map_err(at)?.is_empty() {
+        if sql.query(drop, &[&slot, &lsn(successor_lsn)]).await.map_err(to_error)?.is_empty() {
             return Err(SourceError::Retry(
                 label.problem(Kind::SourceUnavailable, format!("another process has made slot {slot:?} meanwhile")),
             ));
@@ -86,19 +80,18 @@ pub async fn create(
     }
     let failover = if server.version >= FAILOVER_FROM { ", FAILOVER" } else { "" };
     let options = format!("LOGICAL pgoutput (SNAPSHOT 'export', TWO_PHASE{failover})");
-    create_as(target, sql, slot, &options, patience, unfinished).await
+    create_as(target, sql, slot, &options, timeout, unfinished).await
 }
 
-/// A snapshot with its position: what a slot leaves that goes with its session. Creating one waits until everything has
-/// ended that runs or is prepared, and a snapshot is only exported by a slot that waited.
+/// Takes a snapshot with a known position by creating a temporary slot. That waits until all running and prepared transactions have ended: only a slot that has waited exports a snapshot.
 ///
 /// # Errors
-/// As [`create`].
-pub async fn snapshot(target: &Target, slot: &str, patience: &GrowingTimeout) -> Result<SlotWithSnapshot, SourceError> {
+/// Same as [`create`].
+pub async fn snapshot(target: &Target, slot: &str, timeout: &GrowingTimeout) -> Result<SlotWithSnapshot, SourceError> {
     let sql = target.session().await?;
     let options = "TEMPORARY LOGICAL pgoutput (SNAPSHOT 'export')";
-    // It goes with its session, so nobody has to clean up after it.
-    create_as(target, sql, slot, options, patience, &AtomicBool::new(false)).await
+    // A temporary slot is dropped with its session, so it needs no cleanup.
+    create_as(target, sql, slot, options, timeout, &AtomicBool::new(false)).await
 }
 
 async fn create_as(
@@ -106,14 +99,14 @@ async fn create_as(
     mut sql: Sql,
     slot: &str,
     options: &str,
-    patience: &GrowingTimeout,
+    timeout: &GrowingTimeout,
     unfinished: &AtomicBool,
 ) -> Result<SlotWithSnapshot, SourceError> {
     let label = target.label();
-    let at = |failure: Failure| failure.at(&label);
-    let lock_timeout = patience.now();
+    let to_error = |failure: Failure| failure.to_source_error(&label);
+    let lock_timeout = timeout.current();
     let mut session = target.replication(lock_timeout).await?;
-    let identity = ServerIdentity::ask(&mut session).await.map_err(at)?.kept();
+    let identity = ServerIdentity::identify(&mut session).await.map_err(to_error)?.encode();
     let command = format!("CREATE_REPLICATION_SLOT {} {options}", quote(slot));
     unfinished.store(true, Ordering::Release);
     let row = session.command(&command).await;
@@ -122,17 +115,17 @@ async fn create_as(
     }
     let row = match row {
         Ok(row) => row,
-        // The lock that it waits for is a transaction's own.
+        // The lock timed out while waiting for a transaction to end.
         Err(failure) if failure.code == "55P03" => {
-            patience.grow();
-            let who = blockers(&mut sql, lock_timeout).await.map_err(at)?;
+            timeout.grow();
+            let blocking = blockers(&mut sql, lock_timeout).await.map_err(to_error)?;
             return Err(SourceError::Retry(
-                label.problem(Kind::SourceUnavailable, format!("creating slot {slot:?} waits for {who}")),
+                label.problem(Kind::SourceUnavailable, format!("creating slot {slot:?} waits for {blocking}")),
             ));
         }
-        Err(failure) => return Err(at(failure)),
+        Err(failure) => return Err(to_error(failure)),
     };
-    patience.reset();
+    timeout.reset();
     let (Some(Some(start)), Some(Some(snapshot))) = (row.get(1), row.get(2)) else {
         return Err(SourceError::Stop(
             label.problem(Kind::SourceError, format!("the server created slot {slot:?} without a snapshot")),
@@ -143,44 +136,43 @@ async fn create_as(
             label.problem(Kind::SourceError, format!("slot {slot:?} starts at {start:?}, which is no position")),
         )
     })?;
-    // The snapshot dies with the session's next command, so it is taken over while the session waits.
+    // The session's next command invalidates the snapshot, so import it while the session is idle.
     let begin =
         format!("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET TRANSACTION SNAPSHOT {}", literal(snapshot));
-    sql.text(&begin).await.map_err(at)?;
+    sql.text(&begin).await.map_err(to_error)?;
     Ok(SlotWithSnapshot { start, identity, snapshot: sql })
 }
 
-/// How long something is waited for; after each time in vain twice as long as before.
+/// A timeout that doubles after each failed attempt.
 ///
-/// A slot's creation waits for running transactions, twice, each time for all that run then: where long ones follow one another,
-/// whoever gives up in time meets the next one at each attempt.
+/// Creating a slot waits twice for all transactions that are running at the time. If long transactions follow one another, a fixed timeout would expire on every attempt.
 #[derive(Debug)]
 pub struct GrowingTimeout {
-    first: Duration,
-    lost: AtomicU32,
+    initial: Duration,
+    failures: AtomicU32,
 }
 
 impl GrowingTimeout {
-    /// Waits so long at first.
+    /// Creates a timeout with this initial duration.
     #[must_use]
-    pub fn new(first: Duration) -> Self {
-        Self { first, lost: AtomicU32::new(0) }
+    pub fn new(initial: Duration) -> Self {
+        Self { initial, failures: AtomicU32::new(0) }
     }
 
-    /// How long to wait now.
-    pub fn now(&self) -> Duration {
-        let times = 1_u32.checked_shl(self.lost.load(Ordering::Relaxed)).unwrap_or(u32::MAX);
-        self.first.saturating_mul(times).min(PATIENCE_MAX.max(self.first))
+    /// Returns the current duration.
+    pub fn current(&self) -> Duration {
+        let times = 1_u32.checked_shl(self.failures.load(Ordering::Relaxed)).unwrap_or(u32::MAX);
+        self.initial.saturating_mul(times).min(GROWING_TIMEOUT_MAX.max(self.initial))
     }
 
-    /// It was in vain.
+    /// Doubles the timeout after a failed attempt.
     pub fn grow(&self) {
-        self.lost.fetch_add(1, Ordering::Relaxed);
+        self.failures.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// It was not: the next wait is as short as the first.
+    /// Restores the initial duration after a successful attempt.
     pub fn reset(&self) {
-        self.lost.store(0, Ordering::Relaxed);
+        self.failures.store(0, Ordering::Relaxed);
     }
 }
 
@@ -188,18 +180,15 @@ impl GrowingTimeout {
 pub struct PreparedTransaction {
     /// Its gid, database and age.
     pub text: String,
-    /// What ends it, either way.
+    /// The SQL to roll it back or commit it.
     pub sql: String,
     /// How long it has been prepared.
     pub age: Duration,
     /// Whether it is in the session's own database.
-    pub here: bool,
+    pub is_in_this_database: bool,
 }
 
-/// The prepared transactions of the server's cluster, oldest first: a slot waits for those of every database.
-///
-/// # Errors
-/// What the server said.
+/// Returns the cluster's oldest prepared transactions, oldest first. Slot creation waits for those of every database.
 pub async fn prepared(sql: &mut Sql) -> Result<Vec<PreparedTransaction>, Failure> {
     let rows = sql
         .query(
@@ -208,23 +197,22 @@ pub async fn prepared(sql: &mut Sql) -> Result<Vec<PreparedTransaction>, Failure
             &[],
         )
         .await?;
-    let one = |row: &tokio_postgres::Row| {
+    let describe = |row: &tokio_postgres::Row| {
         let (gid, database, age, here): (String, String, f64, bool) = (row.get(0), row.get(1), row.get(2), row.get(3));
         let text = format!("prepared transaction {gid:?} of database {database:?}, {age:.0} s old");
         let gid = literal(&gid);
         let elsewhere = if here { String::new() } else { format!(", in database {}", quote(&database)) };
         let sql = format!("ROLLBACK PREPARED {gid}; -- or COMMIT PREPARED {gid};{elsewhere}");
-        PreparedTransaction { text, sql, age: Duration::from_secs_f64(age.max(0.0)), here }
+        PreparedTransaction { text, sql, age: Duration::from_secs_f64(age.max(0.0)), is_in_this_database: here }
     };
-    Ok(rows.iter().map(one).collect())
+    Ok(rows.iter().map(describe).collect())
 }
 
-/// The transactions that may have kept a slot from being created for so long: those that run, and those that have been prepared for a
-/// while, as one that was waited for may have been prepared since.
+/// Describes the transactions that may have blocked slot creation for so long: running ones, and those that have been prepared for a while, because a blocker may have been prepared during the wait.
 async fn blockers(sql: &mut Sql, waited: Duration) -> Result<String, Failure> {
-    let a_while = (waited / 2).min(SLOT_LOCK_TIMEOUT);
-    let prepared = prepared(sql).await?.into_iter().filter(|orphan| orphan.age >= a_while);
-    let mut who: Vec<String> = prepared.map(|orphan| format!("{} ({})", orphan.text, orphan.sql)).collect();
+    let min_age = (waited / 2).min(SLOT_LOCK_TIMEOUT);
+    let prepared = prepared(sql).await?.into_iter().filter(|orphan| orphan.age >= min_age);
+    let mut blocking: Vec<String> = prepared.map(|orphan| format!("{} ({})", orphan.text, orphan.sql)).collect();
     let running = sql
         .query(
             "SELECT pid, EXTRACT(EPOCH FROM now() - xact_start)::float8
@@ -233,32 +221,32 @@ async fn blockers(sql: &mut Sql, waited: Duration) -> Result<String, Failure> {
             &[],
         )
         .await?;
-    let one = |row: &tokio_postgres::Row| {
+    let describe = |row: &tokio_postgres::Row| {
         let (pid, age): (i32, Option<f64>) = (row.get(0), row.get(1));
-        // Of others' one sees no more than that they are there, without pg_read_all_stats.
+        // Without pg_read_all_stats, only the existence of other users' transactions is visible.
         let age = age.map_or_else(String::new, |age| format!(", {age:.0} s old"));
         format!("the transaction of process {pid}{age}")
     };
-    who.extend(running.iter().map(one));
-    Ok(if who.is_empty() { "a transaction that has ended by now".into() } else { who.join(", ") })
+    blocking.extend(running.iter().map(describe));
+    Ok(if blocking.is_empty() { "a transaction that has ended by now".into() } else { blocking.join(", ") })
 }
 
-/// How a slot is read.
+/// The options for reading a slot, and the commands that use them.
 #[derive(Clone, Debug)]
-pub struct SlotReading {
+pub struct SlotReadOptions {
     pub slot: String,
     pub publication: String,
-    /// Values come in binary form, because some cannot be written as text.
+    /// Whether values are requested in binary format, because some are too long for the text format.
     pub in_binary: bool,
-    /// Set where the server meets such a value: the next connection asks for binary ones.
-    pub too_long: Arc<AtomicBool>,
+    /// Set when the server fails on such a value, so that the next connection requests binary values.
+    pub has_long_value: Arc<AtomicBool>,
 }
 
-impl SlotReading {
-    /// Why a connection that read the slot has ended.
+impl SlotReadOptions {
+    /// Converts the failure of a connection that read the slot. If it was caused by a value's encoding or length, switches the format for the next attempt.
     #[must_use]
-    pub fn ended(&self, failure: &Failure, target: &Target) -> SourceError {
-        if !self.in_binary && is_unencodable(failure) && target.read_raw() {
+    pub fn on_failure(&self, failure: &Failure, target: &Target) -> SourceError {
+        if !self.in_binary && is_unencodable(failure) && target.enable_raw_text() {
             let cause = "a text has a character that UTF-8 lacks, and texts are read as they are stored";
             return SourceError::Retry(
                 target.label().problem(Kind::SourceUnavailable, format!("{cause} ({})", failure.message)),
@@ -267,45 +255,45 @@ impl SlotReading {
         if self.in_binary || !is_too_long(failure) {
             return failure.while_decoding(&target.label());
         }
-        self.too_long.store(true, Ordering::Relaxed);
+        self.has_long_value.store(true, Ordering::Relaxed);
         let cause = "a value is too long to be written as text, and is read in another form";
         SourceError::Retry(target.label().problem(Kind::SourceUnavailable, format!("{cause} ({})", failure.message)))
     }
 
-    /// The command that streams what ends above a position.
+    /// Returns the command that streams the transactions that end after `after`.
     #[must_use]
-    pub fn stream(&self, after: u64) -> String {
-        // Its strings know no escapes.
+    pub fn stream_command(&self, after: u64) -> String {
+        // String literals in replication commands have no backslash escapes.
         let option = |(name, value): (&str, String)| format!("{name} '{}'", value.replace('\'', "''"));
         let options = self.options().map(option).join(", ");
         format!("START_REPLICATION SLOT {} LOGICAL {} ({options}, streaming 'on')", quote(&self.slot), lsn(after))
     }
 
-    /// The query that makes the slot's copy, which ends with its session, and answers its name.
+    /// Returns the query that creates a temporary copy of the slot and returns its name.
     #[must_use]
-    pub fn copy(&self) -> String {
+    pub fn copy_query(&self) -> String {
         let slot = literal(&self.slot);
         let copy = copy_name(&slot);
         format!("SELECT slot_name FROM pg_catalog.pg_copy_logical_replication_slot({slot}, {copy}, true)")
     }
 
-    /// The query for what a copy answers up to a position, a row a message; it goes on from there.
+    /// Returns the query that consumes a copy's changes up to `upto`, one row per message.
     #[must_use]
-    pub fn block(&self, copy: &str, upto: u64) -> String {
+    pub fn block_query(&self, copy: &str, upto: u64) -> String {
         let options = self.options().map(|(name, value)| format!("'{name}', {}", literal(&value))).join(", ");
         let (copy, upto) = (literal(copy), lsn(upto));
         format!("SELECT * FROM pg_catalog.pg_logical_slot_get_binary_changes({copy}, '{upto}', NULL, {options})")
     }
 
-    /// The query after which the slot answers nothing up to a position again.
+    /// Returns the query that advances the slot to `upto`.
     #[must_use]
-    pub fn forget(&self, upto: u64) -> String {
+    pub fn advance_query(&self, upto: u64) -> String {
         format!("SELECT pg_catalog.pg_replication_slot_advance({}, '{}')", literal(&self.slot), lsn(upto))
     }
 
-    /// The rows of everything that the slot would send up to a position, without consuming them.
+    /// Returns the function call that reads the slot's changes up to `upto` without consuming them.
     #[must_use]
-    pub fn peek(&self, upto: u64) -> String {
+    pub fn peek_call(&self, upto: u64) -> String {
         // A value may be too long for its text form.
         let options = Self { in_binary: true, ..self.clone() }.options();
         let options = options.map(|(name, value)| format!("'{name}', {}", literal(&value))).join(", ");

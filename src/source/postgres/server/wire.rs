@@ -1,11 +1,10 @@
-//! A session that speaks the replication protocol. tokio-postgres does not, so this is its smallest complement: log in,
-//! run a command, then frames both ways.
+//! A minimal client for the replication protocol, which tokio-postgres does not support: it logs in, runs commands, and exchanges frames.
 
-use super::burst_socket::{Bursts, READ_BYTES};
+use super::burst_socket::{BurstSocket, READ_BYTES};
 use super::consistency::ConsistencyWatch;
 use crate::limits;
 use crate::postgres::Failure;
-use crate::postgres::Said;
+use crate::postgres::ServerMessage;
 use crate::postgres::login::{BindingMode, Login, Session};
 use crate::postgres::socket::{Socket, Wire};
 use crate::source::postgres::decoding::frame;
@@ -17,32 +16,32 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_postgres::fallible_iterator::FallibleIterator;
 
-/// PostgreSQL's own bound of a message is 1 GiB; a length above it is damage, not a reason to ask for memory.
+/// PostgreSQL limits a message to 1 GiB. A greater length means corrupt data, and must not cause an allocation.
 const FRAME_BYTES_MAX: usize = 1 << 30;
 
-/// Bytes of a frame up to which it shares its room with what follows.
+/// The largest frame that may share its allocation with the data that follows it.
 const FRAME_BYTES_SHARED: usize = 1 << 20;
 
 pub struct ReplicationSession {
     socket: Wire,
     input: BytesMut,
-    /// The process that the login was told to be served by.
+    /// The backend PID that was reported at login.
     process: i32,
-    /// A COPY ended behind the rows that were taken last.
-    ended: bool,
+    /// Whether a COPY ended after the rows that were returned last.
+    copy_ended: bool,
     consistency: ConsistencyWatch,
-    /// The server's warning that it waits for a standby, until somebody takes it.
+    /// The server's warning that it is waiting for a standby, until the caller takes it.
     pub standby_warning: Option<String>,
 }
 
 impl Session for ReplicationSession {
-    fn over(tcp: TcpStream) -> Box<dyn Socket> {
-        Box::new(Bursts::new(tcp))
+    fn wrap_tcp(tcp: TcpStream) -> Box<dyn Socket> {
+        Box::new(BurstSocket::new(tcp))
     }
 
     async fn log_in(wire: Wire, login: &Login) -> Result<Self, Failure> {
         let (input, consistency) = (BytesMut::with_capacity(READ_BYTES), ConsistencyWatch::default());
-        let mut session = Self { socket: wire, input, process: 0, ended: false, consistency, standby_warning: None };
+        let mut session = Self { socket: wire, input, process: 0, copy_ended: false, consistency, standby_warning: None };
         let mut parameters = vec![
             ("user", &login.user[..]),
             ("database", &login.database),
@@ -57,20 +56,17 @@ impl Session for ReplicationSession {
         Ok(session)
     }
 
-    fn process(&self) -> i32 {
+    fn backend_pid(&self) -> i32 {
         self.process
     }
 
-    async fn ask(&mut self, sql: &str) -> Result<Option<String>, Failure> {
+    async fn query_value(&mut self, sql: &str) -> Result<Option<String>, Failure> {
         Ok(self.command(sql).await?.into_iter().flatten().next())
     }
 }
 
 impl ReplicationSession {
-    /// Runs a replication command; the first row that it answers.
-    ///
-    /// # Errors
-    /// What the server or the way to it said.
+    /// Runs a replication command and returns the first row of its result.
     pub async fn command(&mut self, sql: &str) -> Result<Vec<Option<String>>, Failure> {
         self.send_query(sql).await?;
         let (mut first, mut failure) = (None, None);
@@ -89,19 +85,13 @@ impl ReplicationSession {
         }
     }
 
-    /// What it decodes from now on must have everything behind this position.
-    ///
-    /// # Errors
-    /// What the server or the way to it said.
-    pub async fn watch_behind(&mut self, received: u64) -> Result<(), Failure> {
-        self.consistency = ConsistencyWatch::behind(received);
+    /// Starts verifying that decoding skips nothing after this position.
+    pub async fn watch_after(&mut self, received: u64) -> Result<(), Failure> {
+        self.consistency = ConsistencyWatch::after(received);
         self.command("SET client_min_messages = log").await.map(drop)
     }
 
-    /// Begins to stream: `START_REPLICATION`. From here on only [`Self::read`] and [`Self::write`] are of use.
-    ///
-    /// # Errors
-    /// What the server or the way to it said.
+    /// Starts streaming with `START_REPLICATION`. After this, only [`Self::read`] and [`Self::write`] may be used.
     pub async fn start(&mut self, sql: &str) -> Result<(), Failure> {
         self.send_query(sql).await?;
         loop {
@@ -116,16 +106,16 @@ impl ReplicationSession {
             }
             match self.message().await? {
                 Message::ErrorResponse(body) => return Err(server_failure(body.fields())),
-                Message::NoticeResponse(body) => self.consistency.on_notice(&said_in(body.fields()))?,
+                Message::NoticeResponse(body) => self.consistency.on_notice(&server_message_from(body.fields()))?,
                 _ => {}
             }
         }
     }
 
-    /// Waits until at least one frame came, and takes all that have. Loses nothing when it is cancelled.
+    /// Waits for at least one frame, and returns all that have arrived. Cancel-safe.
     ///
     /// # Errors
-    /// The end of the stream, by name.
+    /// The stream has ended. The error says why.
     pub async fn read(&mut self) -> Result<Vec<Bytes>, Failure> {
         let mut frames = Vec::new();
         loop {
@@ -137,7 +127,7 @@ impl ReplicationSession {
                     }
                     b'E' => return Err(failure_of(&body)),
                     b'N' => self.on_notice(&body)?,
-                    b'c' | b'C' => return Err(Failure::lost("the server ended the stream")),
+                    b'c' | b'C' => return Err(Failure::connection("the server ended the stream")),
                     _ => {}
                 }
             }
@@ -148,23 +138,23 @@ impl ReplicationSession {
         }
     }
 
-    /// Asks for a `COPY ... TO STDOUT`, whose rows [`Self::rows`] reads, behind those that were asked for before.
+    /// Sends a `COPY ... TO STDOUT`. [`Self::rows`] returns its rows after those of earlier requests.
     ///
     /// # Errors
-    /// A connection that is gone.
+    /// The connection is lost.
     pub async fn copy(&mut self, sql: &str) -> Result<(), Failure> {
         self.send_query(sql).await
     }
 
-    /// Waits until at least one row of a COPY came, and takes all that have; none at its end. Loses nothing when it is cancelled.
+    /// Waits for at least one row of a COPY, and returns all that have arrived. Returns no rows at its end. Cancel-safe.
     ///
     /// # Errors
-    /// What the server or the way to it said. The session is of no further use.
+    /// The server or the connection failed. The session is then unusable.
     pub async fn rows(&mut self) -> Result<Vec<BytesMut>, Failure> {
         let mut rows = Vec::new();
         loop {
-            // The rows of the next one may stand behind the end.
-            while !self.ended
+            // The next COPY's rows may already be buffered after the end of this one.
+            while !self.copy_ended
                 && let Some((tag, body)) = self.frame()?
             {
                 match tag {
@@ -173,12 +163,12 @@ impl ReplicationSession {
                     b'N' => self.on_notice(&body)?,
                     b'Z' => {
                         self.consistency.on_block_end()?;
-                        self.ended = true;
+                        self.copy_ended = true;
                     }
                     _ => {}
                 }
             }
-            if !rows.is_empty() || std::mem::take(&mut self.ended) {
+            if !rows.is_empty() || std::mem::take(&mut self.copy_ended) {
                 return Ok(rows);
             }
             self.fill().await?;
@@ -188,19 +178,19 @@ impl ReplicationSession {
     /// Sends one frame.
     ///
     /// # Errors
-    /// A connection that is gone.
+    /// The connection is lost.
     pub async fn write(&mut self, frame: &[u8]) -> Result<(), Failure> {
         let mut out = BytesMut::with_capacity(frame.len() + 5);
         frontend::CopyData::new(frame)?.write(&mut out);
         self.send(&out).await
     }
 
-    /// Lets go of the connection, whatever the server is sending. Nothing can be asked any more.
+    /// Closes the connection, even if the server is still sending. The session is then unusable.
     pub fn close(&mut self) {
         self.socket.close();
     }
 
-    /// Ends the session, and waits until the server has let go of what it held.
+    /// Ends the session, and waits until the server has released its resources.
     pub async fn end(&mut self) {
         let mut out = BytesMut::new();
         frontend::terminate(&mut out);
@@ -211,14 +201,14 @@ impl ReplicationSession {
                 self.fill().await?;
             }
         };
-        // It ends with an error: the server's end of the connection.
+        // The loop ends with an error when the server closes the connection.
         let _: Result<Result<(), Failure>, _> = tokio::time::timeout(limits::CONNECT_TIMEOUT, ending).await;
     }
 
     fn on_notice(&mut self, body: &[u8]) -> Result<(), Failure> {
-        let said = said_of(body)?;
-        self.consistency.on_notice(&said)?;
-        let notice = said.failure();
+        let server_message = parse_server_message(body)?;
+        self.consistency.on_notice(&server_message)?;
+        let notice = server_message.into_failure();
         if notice.origin.routine == "StandbySlotsHaveCaughtup" {
             self.standby_warning = Some(notice.message);
             return Ok(());
@@ -233,7 +223,7 @@ impl ReplicationSession {
             let mut out = BytesMut::new();
             match self.message().await? {
                 Message::AuthenticationOk if login.binding == BindingMode::Require && !is_bound => {
-                    return Err(refused(
+                    return Err(login_error(
                         "the login is not bound to the server's certificate, as channel_binding=require asks",
                     ));
                 }
@@ -241,7 +231,7 @@ impl ReplicationSession {
                 Message::AuthenticationCleartextPassword | Message::AuthenticationMd5Password(_)
                     if login.binding == BindingMode::Require =>
                 {
-                    return Err(refused("the server asks for a way to log in that channel_binding=require excludes"));
+                    return Err(login_error("the server asks for a way to log in that channel_binding=require excludes"));
                 }
                 Message::AuthenticationCleartextPassword => frontend::password_message(login.password()?, &mut out)?,
                 Message::AuthenticationMd5Password(body) => {
@@ -257,19 +247,19 @@ impl ReplicationSession {
                     scram = Some(started);
                 }
                 Message::AuthenticationSaslContinue(body) => {
-                    let scram = scram.as_mut().ok_or_else(|| Failure::lost("SASL goes on before it began"))?;
+                    let scram = scram.as_mut().ok_or_else(|| Failure::connection("SASL goes on before it began"))?;
                     scram.update(body.data())?;
                     frontend::sasl_response(scram.message(), &mut out)?;
                 }
                 Message::AuthenticationSaslFinal(body) => {
-                    let scram = scram.as_mut().ok_or_else(|| Failure::lost("SASL ends before it began"))?;
-                    scram.finish(body.data()).map_err(|e| refused(&e.to_string()))?;
+                    let scram = scram.as_mut().ok_or_else(|| Failure::connection("SASL ends before it began"))?;
+                    scram.finish(body.data()).map_err(|e| login_error(&e.to_string()))?;
                 }
                 Message::ErrorResponse(body) => return Err(server_failure(body.fields())),
                 Message::ReadyForQuery(_) => return Ok(()),
                 Message::BackendKeyData(body) => self.process = body.process_id(),
                 Message::ParameterStatus(_) | Message::NoticeResponse(_) => {}
-                _ => return Err(Failure::lost("the server asks for a way to log in that is not known")),
+                _ => return Err(Failure::connection("the server asks for a way to log in that is not known")),
             }
             if !out.is_empty() {
                 self.send(&out).await?;
@@ -277,23 +267,23 @@ impl ReplicationSession {
         }
     }
 
-    /// The way to log in: bound to the server's certificate where both sides can.
+    /// Selects the SASL mechanism, with channel binding if both sides support it.
     fn mechanism(
         &self,
         offered: &AuthenticationSaslBody,
         login: &Login,
     ) -> Result<(&'static str, ChannelBinding), Failure> {
         let offered: Vec<&str> = offered.mechanisms().collect()?;
-        let end_point = self.socket.end_point.clone().filter(|_| login.binding != BindingMode::Disable);
+        let end_point = self.socket.server_end_point.clone().filter(|_| login.binding != BindingMode::Disable);
         match end_point {
             Some(end_point) if offered.contains(&SCRAM_SHA_256_PLUS) => {
                 Ok((SCRAM_SHA_256_PLUS, ChannelBinding::tls_server_end_point(end_point)))
             }
             _ if login.binding == BindingMode::Require => {
-                Err(refused("the login cannot be bound to the server's certificate, as channel_binding=require asks"))
+                Err(login_error("the login cannot be bound to the server's certificate, as channel_binding=require asks"))
             }
             _ if !offered.contains(&SCRAM_SHA_256) => {
-                Err(Failure::lost("the server asks for a way to log in other than SCRAM-SHA-256"))
+                Err(Failure::connection("the server asks for a way to log in other than SCRAM-SHA-256"))
             }
             Some(_) => Ok((SCRAM_SHA_256, ChannelBinding::unrequested())),
             None => Ok((SCRAM_SHA_256, ChannelBinding::unsupported())),
@@ -320,21 +310,21 @@ impl ReplicationSession {
         }
     }
 
-    /// Takes one whole frame off the input: its tag and its body.
+    /// Removes one complete frame from the input, and returns its tag and body.
     fn frame(&mut self) -> Result<Option<(u8, BytesMut)>, Failure> {
         let Some(header) = self.input.get(..5) else { return Ok(None) };
         let (tag, length) = (header[0], u32::from_be_bytes([header[1], header[2], header[3], header[4]]) as usize);
         if !(4..=FRAME_BYTES_MAX).contains(&length) {
-            return Err(Failure::lost(format!("a frame that says it has {length} bytes")));
+            return Err(Failure::connection(format!("a frame that says it has {length} bytes")));
         }
         if self.input.len() <= length {
-            // And for the last read, which would make it grow to twice the size.
+            // Also reserve space for the last read, which would otherwise double the buffer.
             self.input.reserve(length + 1 + READ_BYTES - self.input.len());
             return Ok(None);
         }
         let mut frame = self.input.split_to(length + 1);
         if frame.len() > FRAME_BYTES_SHARED {
-            // What follows would keep all of its room, and use it again.
+            // Otherwise the following data would keep the large allocation alive and reuse it.
             self.input = BytesMut::from(&self.input[..]);
         }
         frame.advance(5);
@@ -344,47 +334,47 @@ impl ReplicationSession {
     async fn fill(&mut self) -> Result<(), Failure> {
         self.input.reserve(READ_BYTES);
         match self.socket.read_buf(&mut self.input).await? {
-            0 => Err(Failure::lost("the server closed the connection")),
+            0 => Err(Failure::connection("the server closed the connection")),
             _ => Ok(()),
         }
     }
 }
 
-fn refused(message: &str) -> Failure {
+fn login_error(message: &str) -> Failure {
     Failure::new("28P01", message.to_owned())
 }
 
 fn failure_of(body: &[u8]) -> Failure {
-    said_of(body).map_or_else(|unread| unread, Said::failure)
+    parse_server_message(body).map_or_else(|failure| failure, ServerMessage::into_failure)
 }
 
-fn said_of(body: &[u8]) -> Result<Said, Failure> {
+fn parse_server_message(body: &[u8]) -> Result<ServerMessage, Failure> {
     let mut framed = BytesMut::with_capacity(body.len() + 5);
     framed.extend_from_slice(b"E");
     framed.extend_from_slice(&(u32::try_from(body.len()).unwrap_or(u32::MAX - 4) + 4).to_be_bytes());
     framed.extend_from_slice(body);
     match Message::parse(&mut framed) {
-        Ok(Some(Message::ErrorResponse(body))) => Ok(said_in(body.fields())),
-        _ => Err(Failure::lost("the server sent an error or notice that cannot be read")),
+        Ok(Some(Message::ErrorResponse(body))) => Ok(server_message_from(body.fields())),
+        _ => Err(Failure::connection("the server sent an error or notice that cannot be read")),
     }
 }
 
-/// From version 18 on a server that finds no publication in its WAL says so in a notice, and passes over what was written.
-fn check_publication(said: &Failure) -> Result<(), Failure> {
-    if said.code != "55000" {
+/// Since PostgreSQL 18, a server that finds no publication while decoding only sends a notice, and skips the changes. This turns that notice into an error.
+fn check_publication(notice: &Failure) -> Result<(), Failure> {
+    if notice.code != "55000" {
         return Ok(());
     }
-    Err(Failure::new("42704", format!("publication not found ({})", said.message)))
+    Err(Failure::new("42704", format!("publication not found ({})", notice.message)))
 }
 
 fn server_failure(fields: ErrorFields<'_>) -> Failure {
-    said_in(fields).failure()
+    server_message_from(fields).into_failure()
 }
 
-fn said_in(mut fields: ErrorFields<'_>) -> Said {
-    let mut said = Said::default();
+fn server_message_from(mut fields: ErrorFields<'_>) -> ServerMessage {
+    let mut server_message = ServerMessage::default();
     while let Ok(Some(field)) = fields.next() {
-        said.field(field.type_(), &String::from_utf8_lossy(field.value_bytes()));
+        server_message.set_field(field.type_(), &String::from_utf8_lossy(field.value_bytes()));
     }
-    said
+    server_message
 }

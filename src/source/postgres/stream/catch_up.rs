@@ -1,32 +1,21 @@
-//! Blocks: how a stream that is far behind catches up.
+//! Reading in blocks: how a stream that is far behind catches up.
 //!
-//! A server that streams sends every change by itself, and looks after each whether its reader has said anything. These system
-//! calls take it longer than to decode its WAL, and a stream can be no faster. The rows of a query leave it in pieces of eight
-//! KiB. So what lies far behind is asked for with `pg_logical_slot_get_binary_changes`, some MiB of WAL at a time, and the
-//! stream begins where the last block ended. The rows are made the frames that the stream would have brought; nobody behind the
-//! keeper knows the difference.
+//! A streaming server sends every change separately, and checks for client messages after each. These system calls cost more than decoding the WAL, and limit the stream's speed. Query results, by contrast, are sent 8 KiB at a time. A large backlog is therefore read with `pg_logical_slot_get_binary_changes`, several MiB of WAL at a time, and streaming starts where the last block ended. The rows are converted to the frames that streaming would have delivered, so code downstream of the connection task sees no difference.
 //!
-//! Three sessions take part:
+//! Three sessions are involved:
 //!
-//! - The connection's own has **a copy of the slot**, which ends with it, and answers the blocks. Such a query forgets what it
-//!   answers, whether or not anybody has it, so the slot itself is not to be read like this.
-//! - One **aside** says how far the server is, and lets it remove WAL.
-//! - One that **streams** from the slot itself. Only such a reader can say what is stored, so every other second there is one for
-//!   a moment; and one begins while the last blocks are taken, and goes on behind them.
+//! - The connection's own session has **a temporary copy of the slot**, and returns the blocks. Such a query consumes changes whether or not they are stored, so the slot itself must not be read this way.
+//! - A **control** session reads the server's progress, and lets it remove WAL.
+//! - A **streaming** session uses the slot itself. Only such a session can confirm what is stored, so one is opened briefly every two seconds. Another starts while the last blocks are read, and continues after them.
 //!
-//! **What comes twice** is dropped by the assembler: what the slot had not forgotten when it was copied, and a branch that was
-//! prepared before that and comes again, whole, with its COMMIT PREPARED.
+//! **Duplicates** are dropped by the assembler: changes that were not confirmed when the slot was copied, and any branch that was prepared before then and is resent in full with its COMMIT PREPARED.
 //!
-//! **What a block costs.** Its query begins at the oldest position that decoding may start from, and reads again what was
-//! answered since. That position moves every 15 s or so of the server's log, and a long transaction holds it back: blocks become
-//! larger then, and at last the stream cheaper. It also is while a large transaction goes on: a block brings nothing of it before
-//! its end. So it streams from there on, and where it is still far behind after a while, the stream is opened again and begins in
-//! blocks.
+//! **The cost of a block.** Its query starts at the slot's restart position, and rereads the WAL from there. That position advances about once per 15 s of WAL, and a long transaction holds it back. Blocks then grow, until streaming is cheaper. Streaming is also cheaper during a large transaction, because blocks return none of it before its end. In both cases the connection switches to streaming. If it is still far behind after a while, the stream is reopened and starts with blocks again.
 
 use super::connection::{Connection, StatusUpdate, send_status};
 use crate::limits::{
-    BLOCK_BYTES, BLOCK_BYTES_MAX, BLOCK_BYTES_MIN, BLOCK_LASTS, BLOCK_READS_AGAIN, BLOCK_STALLS, BLOCKS_RELEASE_BYTES,
-    BLOCKS_TELL_EVERY, CONNECT_TIMEOUT, CONNECTION_DEAD_AFTER, SLOT_LOCK_TIMEOUT,
+    BLOCK_BYTES, BLOCK_BYTES_MAX, BLOCK_BYTES_MIN, BLOCK_TIMEOUT, BLOCK_REREAD_FACTOR, BLOCK_STALL_TIMEOUT, BLOCKS_RELEASE_BYTES,
+    BLOCKS_CONFIRM_INTERVAL, CONNECT_TIMEOUT, CONNECTION_DEAD_AFTER, SLOT_LOCK_TIMEOUT,
 };
 use crate::postgres::{Failure, Sql, literal};
 use crate::problem::Kind;
@@ -38,19 +27,19 @@ use bytes::{Buf, Bytes, BytesMut};
 use std::sync::atomic::Ordering;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-/// Where a server's WAL is, and how far the slot's copy.
+/// The positions of the server's WAL and of the slot's copy.
 #[derive(Debug, Clone, Copy)]
 struct SlotProgress {
     flushed: u64,
-    /// What ends at or below it is not answered again.
+    /// Transactions that end at or before this position are not returned again.
     confirmed: u64,
     /// Where the copy's next query begins to decode.
     restart: u64,
-    /// The server's clock, as its frames carry it.
+    /// The server's clock, in the format used in frames.
     clock: i64,
 }
 
-/// A block that was asked for.
+/// A requested block.
 #[derive(Debug, Clone, Copy)]
 struct Block {
     after: u64,
@@ -59,28 +48,28 @@ struct Block {
 }
 
 impl SlotProgress {
-    /// Asks for both; `None` where the slot is gone.
-    async fn ask(sql: &mut Sql, slot: &str) -> Result<Option<Self>, Failure> {
-        let question = format!(
+    /// Reads both positions. Returns `None` if the slot no longer exists.
+    async fn query(sql: &mut Sql, slot: &str) -> Result<Option<Self>, Failure> {
+        let query = format!(
             "SELECT pg_catalog.pg_current_wal_flush_lsn(), confirmed_flush_lsn, restart_lsn,
                     (EXTRACT(EPOCH FROM pg_catalog.clock_timestamp() - '2000-01-01 00:00:00+00') * 1000000)::int8
              FROM pg_catalog.pg_replication_slots WHERE slot_name = {}",
             literal(slot)
         );
-        let rows = timeout(CONNECT_TIMEOUT, sql.rows(&question)).await;
-        let rows = rows.unwrap_or_else(|_| Err(Failure::lost("the server does not answer")))?;
+        let rows = timeout(CONNECT_TIMEOUT, sql.rows(&query)).await;
+        let rows = rows.unwrap_or_else(|_| Err(Failure::connection("the server does not answer")))?;
         let text = |column: usize| rows.first()?.get(column)?.as_deref();
-        let log = || {
+        let parse = || {
             let [flushed, confirmed, restart] = [0, 1, 2].map(|column| text(column).and_then(parse_lsn));
             Some(Self { flushed: flushed?, confirmed: confirmed?, restart: restart?, clock: text(3)?.parse().ok()? })
         };
-        Ok(log())
+        Ok(parse())
     }
 
-    /// The next block behind a position, of so much WAL at least; `None` where the stream is cheaper.
-    fn next(&self, after: u64, bytes: u64) -> Option<Block> {
-        let bytes = bytes.max(after.saturating_sub(self.restart) / BLOCK_READS_AGAIN);
-        // A rest too small for a block comes along.
+    /// Returns the next block after `after`, covering at least `bytes` of WAL, or `None` if streaming is cheaper.
+    fn next_block(&self, after: u64, bytes: u64) -> Option<Block> {
+        let bytes = bytes.max(after.saturating_sub(self.restart) / BLOCK_REREAD_FACTOR);
+        // Include a remainder that is too small for a block of its own.
         let upto = after.saturating_add(bytes);
         let upto = if upto + BLOCK_BYTES_MIN > self.flushed { self.flushed } else { upto };
         let is_worth_it = bytes <= BLOCK_BYTES_MAX && self.flushed >= after + BLOCK_BYTES_MIN;
@@ -89,95 +78,95 @@ impl SlotProgress {
 }
 
 impl Connection {
-    /// Makes the slot's copy, and answers its name; `None` where there is no room for it. From then on the slot counts as being read.
+    /// Copies the slot and returns the copy's name, or `None` if the server refuses, for example for lack of a free slot. From then on the slot counts as active.
     ///
     /// # Errors
-    /// The connection is gone.
+    /// The connection is lost.
     pub async fn copy_slot(&mut self) -> Result<Option<String>, SourceError> {
         if let Some(attempts) = &self.attempts {
-            // Until a block brings something.
-            attempts.patience.grow();
+            // Reset once a block returns data.
+            attempts.streaming_limit.grow();
         }
-        match self.session.command(&self.reading.copy()).await {
+        match self.session.command(&self.read_options.copy_query()).await {
             Ok(row) => Ok(row.into_iter().flatten().next()),
             Err(failure) if !failure.code.is_empty() => {
                 tracing::info!(cause = failure.message, "catching up in blocks failed; streaming instead");
                 Ok(None)
             }
-            Err(failure) => Err(self.at(&failure)),
+            Err(failure) => Err(self.source_error(&failure)),
         }
     }
 
-    /// Reads in blocks what lies far behind, from the slot's copy, then as [`Connection::run`].
+    /// Reads the backlog in blocks from the slot's copy, then continues as [`Connection::run`].
     pub async fn catch_up_and_run(mut self, copy: String) {
         let Err(error) = self.catch_up(copy).await else { return self.run().await };
         if let Some(attempts) = &self.attempts {
             attempts.failed.store(!self.groups.is_closed(), Ordering::Relaxed);
         }
-        // A stream may bring what a block cannot; otherwise it says what is the matter.
+        // Streaming may succeed where a block failed. If not, it reports the actual problem.
         let error = match error {
             SourceError::Stop(why) => SourceError::Retry(why),
             other => other,
         };
-        // A query that is given up must end, whenever somebody takes the reason.
+        // The abandoned query must end now, however long the consumer takes to receive the error.
         self.session.close();
-        while timeout(BLOCK_STALLS, self.groups.reserve()).await.is_err() {
-            // A server may drop a slot that nobody reads for long.
-            self.confirm_aside().await;
+        while timeout(BLOCK_STALL_TIMEOUT, self.groups.reserve()).await.is_err() {
+            // A server may drop a slot that is inactive for too long.
+            self.confirm_in_new_session().await;
         }
         let _ = self.groups.send(Err(error)).await;
     }
 
-    /// Tells the server what is stored, in a session that has the slot for a moment; answers whether it heard it.
-    async fn confirm_aside(&self) -> bool {
-        let Ok(mut session) = self.stream(self.received).await else { return false };
-        let told = send_status(&mut session, &self.positions, self.received, StatusUpdate::Feedback).await.is_ok();
-        // Else it may still have the slot when that is needed.
+    /// Confirms the stored position in a session that acquires the slot briefly. Returns whether that succeeded.
+    async fn confirm_in_new_session(&self) -> bool {
+        let Ok(mut session) = self.open_streaming(self.received).await else { return false };
+        let is_sent = send_status(&mut session, &self.positions, self.received, StatusUpdate::Feedback).await.is_ok();
+        // Otherwise this session might still hold the slot when it is needed next.
         session.end().await;
-        told
+        is_sent
     }
 
-    /// Reads blocks for as long as that is cheaper than to stream, and begins to stream behind them.
+    /// Reads blocks while that is cheaper than streaming, then starts streaming after them.
     async fn catch_up(&mut self, copy: String) -> Result<(), SourceError> {
-        // The server gathers a block's rows.
-        let gathers = self.session.command("SET work_mem = '64MB'").await;
-        gathers.map_err(|failure| self.at(&failure))?;
-        let mut aside = self.target.session().await?;
-        self.is_answered_by(ServerIdentity::of(&mut aside).await)?;
-        let confirm_at = Instant::now() + BLOCKS_TELL_EVERY;
+        // The server buffers all rows of a block.
+        let result = self.session.command("SET work_mem = '64MB'").await;
+        result.map_err(|failure| self.source_error(&failure))?;
+        let mut control = self.target.session().await?;
+        self.check_same_server(ServerIdentity::query(&mut control).await)?;
+        let confirm_at = Instant::now() + BLOCKS_CONFIRM_INTERVAL;
         let mut blocks =
-            Blocks { connection: self, copy, aside, successor: None, confirm_at, failed_confirms: 0, released_upto: 0 };
+            BlockReader { connection: self, copy, control, successor: None, confirm_at, failed_confirms: 0, released_upto: 0 };
         blocks.read().await?;
         if let Some(successor) = blocks.successor {
             self.session = successor;
             return Ok(());
         }
-        let streams = match self.stream(self.received).await {
+        let streaming = match self.open_streaming(self.received).await {
             Ok(session) => session,
             Err(_) => {
-                // Where `max_wal_senders` leaves no room for two.
+                // `max_wal_senders` may not allow two sessions.
                 self.session.end().await;
-                self.stream(self.received).await?
+                self.open_streaming(self.received).await?
             }
         };
-        self.session = streams;
+        self.session = streaming;
         Ok(())
     }
 
-    /// Another session with the same server, which streams behind a position.
-    async fn stream(&self, after: u64) -> Result<ReplicationSession, SourceError> {
+    /// Opens another session on the same server, which streams from after `after`.
+    async fn open_streaming(&self, after: u64) -> Result<ReplicationSession, SourceError> {
         let mut session = self.target.replication(SLOT_LOCK_TIMEOUT).await?;
-        self.is_answered_by(ServerIdentity::ask(&mut session).await)?;
-        session.watch_behind(after.max(self.resumed_at)).await.map_err(|failure| self.at(&failure))?;
-        let started = session.start(&self.reading.stream(after)).await;
-        started.map_err(|failure| self.at(&failure))?;
+        self.check_same_server(ServerIdentity::identify(&mut session).await)?;
+        session.watch_after(after.max(self.resumed_at)).await.map_err(|failure| self.source_error(&failure))?;
+        let started = session.start(&self.read_options.stream_command(after)).await;
+        started.map_err(|failure| self.source_error(&failure))?;
         Ok(session)
     }
 
-    /// After a failover another server may answer, and what was received is to be compared with its history.
-    fn is_answered_by(&self, identity: Result<ServerIdentity, Failure>) -> Result<(), SourceError> {
-        let identity = identity.map_err(|failure| self.at(&failure))?;
-        if identity.is(&self.identity) && identity.timeline == self.identity.timeline {
+    /// Checks that the server is unchanged. After a failover, the received changes must first be compared with the new server's history.
+    fn check_same_server(&self, identity: Result<ServerIdentity, Failure>) -> Result<(), SourceError> {
+        let identity = identity.map_err(|failure| self.source_error(&failure))?;
+        if identity.is_same_server(&self.identity) && identity.timeline == self.identity.timeline {
             return Ok(());
         }
         let label = self.target.label();
@@ -187,52 +176,52 @@ impl Connection {
     }
 }
 
-/// A slot's copy that is read in blocks.
-struct Blocks<'a> {
-    /// Its session has the copy.
+/// Reads a slot's copy in blocks.
+struct BlockReader<'a> {
+    /// The connection whose session owns the copy.
     connection: &'a mut Connection,
     copy: String,
-    /// For questions, while the connection's own session answers a block.
-    aside: Sql,
-    /// It streams behind the last block.
+    /// A session for other queries while the connection's own session returns a block.
+    control: Sql,
+    /// The session that streams from the end of the last block.
     successor: Option<ReplicationSession>,
-    /// When the server is told again what is stored.
+    /// When to confirm the stored position next.
     confirm_at: Instant,
-    /// How often in a row that failed.
+    /// The number of consecutive failed confirmations.
     failed_confirms: u32,
-    /// Up to where the server may have removed its WAL.
+    /// The position up to which the server may have removed its WAL.
     released_upto: u64,
 }
 
-impl Blocks<'_> {
-    /// Asks for a block, delivers the one before, says what is stored; until the log's end is near, or the stream is cheaper.
+impl BlockReader<'_> {
+    /// Repeatedly requests a block, delivers the previous one and confirms the stored position, until the end of the WAL is near or streaming is cheaper.
     async fn read(&mut self) -> Result<(), SourceError> {
         let mut progress = self.progress().await?;
         let from = progress.map_or(0, |progress| progress.confirmed);
         self.released_upto = from;
         let (mut bytes, mut empty) = (BLOCK_BYTES_MIN, 0);
-        let mut next = self.request(progress.and_then(|progress| progress.next(from, bytes))).await?;
+        let mut next = self.request(progress.and_then(|progress| progress.next_block(from, bytes))).await?;
         while let Some(block) = next {
-            // The server decodes the one behind while this one is delivered.
+            // The server decodes the next block while this one is delivered.
             bytes = (bytes * 2).min(BLOCK_BYTES);
-            next = self.request(progress.and_then(|progress| progress.next(block.upto, bytes))).await?;
+            next = self.request(progress.and_then(|progress| progress.next_block(block.upto, bytes))).await?;
             let last = next.unwrap_or(block);
             let reaches_the_end = progress.is_some_and(|progress| progress.flushed == last.upto);
             if reaches_the_end && self.successor.is_none() {
-                // A stream reads its WAL again, too, before it brings anything.
-                self.successor = self.connection.stream(last.upto).await.ok();
+                // Start early, because streaming also rereads WAL before it delivers anything.
+                self.successor = self.connection.open_streaming(last.upto).await.ok();
                 self.confirm_at = Instant::now();
             }
-            let brought = self.deliver(block).await?;
+            let delivered = self.deliver(block).await?;
             self.connection.received = self.connection.received.max(block.upto);
-            let is_empty = brought < (block.upto - block.after) / 256;
+            let is_empty = delivered < (block.upto - block.after) / 256;
             if let Some(attempts) = self.connection.attempts.as_ref().filter(|_| !is_empty) {
-                attempts.patience.reset();
+                attempts.streaming_limit.reset();
             }
             if self.successor.is_some() {
                 continue;
             }
-            // Others write, or a large transaction goes on.
+            // An empty block means that the WAL is unrelated to this stream, or that a large transaction is in progress.
             empty = if is_empty { empty + 1 } else { 0 };
             if empty > 1 || self.failed_confirms > 2 {
                 break;
@@ -240,107 +229,106 @@ impl Blocks<'_> {
             self.release_wal().await?;
             progress = self.progress().await?;
             if next.is_none() {
-                next = self.request(progress.and_then(|progress| progress.next(block.upto, bytes))).await?;
+                next = self.request(progress.and_then(|progress| progress.next_block(block.upto, bytes))).await?;
             }
         }
         Ok(())
     }
 
     async fn progress(&mut self) -> Result<Option<SlotProgress>, SourceError> {
-        let progress = SlotProgress::ask(&mut self.aside, &self.copy).await;
-        progress.map_err(|failure| self.connection.at(&failure))
+        let progress = SlotProgress::query(&mut self.control, &self.copy).await;
+        progress.map_err(|failure| self.connection.source_error(&failure))
     }
 
-    /// Asks for a block, behind those that were asked for.
+    /// Queues the request for a block after the earlier requests.
     async fn request(&mut self, block: Option<Block>) -> Result<Option<Block>, SourceError> {
         if let Some(block) = &block {
-            let query = self.connection.reading.block(&self.copy, block.upto);
-            let asked = self.connection.session.copy(&format!("COPY ({query}) TO STDOUT (FORMAT binary)")).await;
-            asked.map_err(|failure| self.connection.at(&failure))?;
+            let query = self.connection.read_options.block_query(&self.copy, block.upto);
+            let sent = self.connection.session.copy(&format!("COPY ({query}) TO STDOUT (FORMAT binary)")).await;
+            sent.map_err(|failure| self.connection.source_error(&failure))?;
         }
         Ok(block)
     }
 
-    /// Delivers the block that was asked for first, and answers its bytes.
+    /// Delivers the oldest requested block, and returns its size in bytes.
     async fn deliver(&mut self, block: Block) -> Result<u64, SourceError> {
-        let (began, mut brought) = (Instant::now(), 0);
-        let mut heard_at = began;
+        let (started_at, mut brought) = (Instant::now(), 0);
+        let mut last_received_at = started_at;
         loop {
             self.confirm_stored().await;
             let Connection { session, groups, .. } = &mut *self.connection;
             let rows = tokio::select! {
-                () = groups.closed() => Err(Failure::lost("nobody listens any more")),
+                () = groups.closed() => Err(Failure::connection("nobody listens any more")),
                 rows = session.rows() => rows,
                 () = sleep_until(self.confirm_at) => continue,
-                () = sleep_until(heard_at + CONNECTION_DEAD_AFTER) => Err(Failure::lost("the server does not answer")),
+                () = sleep_until(last_received_at + CONNECTION_DEAD_AFTER) => Err(Failure::connection("the server does not answer")),
             };
-            let rows = rows.map_err(|failure| self.connection.at(&failure))?;
+            let rows = rows.map_err(|failure| self.connection.source_error(&failure))?;
             let ended = rows.is_empty();
             let frames: Vec<Bytes> = match ended {
                 true => vec![keepalive(block.upto, block.clock)],
-                false => rows.into_iter().filter_map(|row| frame(row, block.clock)).collect(),
+                false => rows.into_iter().filter_map(|row| row_to_frame(row, block.clock)).collect(),
             };
             brought += frames.iter().map(|frame| frame.len() as u64).sum::<u64>();
-            let patient_until = (Instant::now() + BLOCK_STALLS).min(began + BLOCK_LASTS);
-            let Ok(taken) = timeout_at(patient_until, self.connection.groups.send(Ok(frames))).await else {
-                let stalled = Failure::lost("a query for changes was given up while the applier stalls");
-                return Err(self.connection.at(&stalled));
+            let deadline = (Instant::now() + BLOCK_STALL_TIMEOUT).min(started_at + BLOCK_TIMEOUT);
+            let Ok(sent) = timeout_at(deadline, self.connection.groups.send(Ok(frames))).await else {
+                let stalled = Failure::connection("a query for changes was given up while the applier stalls");
+                return Err(self.connection.source_error(&stalled));
             };
-            if ended || taken.is_err() {
-                let (wal, ms) = (block.upto - block.after, began.elapsed().as_millis());
+            if ended || sent.is_err() {
+                let (wal, ms) = (block.upto - block.after, started_at.elapsed().as_millis());
                 tracing::debug!(wal, brought, ms, "a block was read");
                 return Ok(brought);
             }
-            heard_at = Instant::now();
+            last_received_at = Instant::now();
         }
     }
 
-    /// Tells the server now and then what is stored: the transaction leader keeps what may be sent again.
+    /// Periodically confirms the stored position, because the transaction leader retains state for everything that may be sent again.
     async fn confirm_stored(&mut self) {
-        let began = Instant::now();
-        if began < self.confirm_at {
+        let started_at = Instant::now();
+        if started_at < self.confirm_at {
             return;
         }
-        let Connection { positions, received, feedback, .. } = &*self.connection;
+        let Connection { positions, received, feedback_interval: feedback, .. } = &*self.connection;
         if let Some(session) = &mut self.successor {
-            self.confirm_at = began + *feedback;
+            self.confirm_at = started_at + *feedback;
             if send_status(session, positions, *received, StatusUpdate::Feedback).await.is_err() {
                 self.successor = None;
             }
             return;
         }
-        self.failed_confirms = if self.connection.confirm_aside().await { 0 } else { self.failed_confirms + 1 };
-        // A distant server is not to be asked all the time.
-        self.confirm_at = Instant::now() + BLOCKS_TELL_EVERY.max(4 * began.elapsed());
+        self.failed_confirms = if self.connection.confirm_in_new_session().await { 0 } else { self.failed_confirms + 1 };
+        // Back off for a server with high latency.
+        self.confirm_at = Instant::now() + BLOCKS_CONFIRM_INTERVAL.max(4 * started_at.elapsed());
     }
 
-    /// Lets the server remove the WAL that nobody needs. It does so by itself as it decodes for a stream, and reads it again for this.
+    /// Lets the server remove WAL that is no longer needed. A streaming slot does this as it decodes. Here it requires advancing the slot, which rereads the WAL.
     async fn release_wal(&mut self) -> Result<(), SourceError> {
-        let told = self.connection.positions.confirmed();
-        if told < self.released_upto.saturating_add(BLOCKS_RELEASE_BYTES) {
+        let confirmed = self.connection.positions.confirmed();
+        if confirmed < self.released_upto.saturating_add(BLOCKS_RELEASE_BYTES) {
             return Ok(());
         }
-        let releasing = timeout(CONNECTION_DEAD_AFTER, self.aside.text(&self.connection.reading.forget(told))).await;
-        let released = releasing.unwrap_or_else(|_| Err(Failure::lost("the slot does not move")));
-        released.map_err(|failure| self.connection.at(&failure))?;
-        self.released_upto = told;
+        let releasing = timeout(CONNECTION_DEAD_AFTER, self.control.text(&self.connection.read_options.advance_query(confirmed))).await;
+        let released = releasing.unwrap_or_else(|_| Err(Failure::connection("the slot does not move")));
+        released.map_err(|failure| self.connection.source_error(&failure))?;
+        self.released_upto = confirmed;
         Ok(())
     }
 }
 
-/// How a binary COPY begins, with eight more bytes that say nothing.
+/// The signature of a binary COPY. Eight more header bytes follow, and are ignored.
 const SIGNATURE: &[u8] = b"PGCOPY\n\xff\r\n\0";
 
-/// Makes a row of three columns (position, transaction, message) the frame that a stream would have brought: the message stands
-/// where it is, and what a frame says before it fits into what a row does. `None` for what is no row.
-fn frame(mut row: BytesMut, clock: i64) -> Option<Bytes> {
-    // Three columns; 8 bytes and the position; 4 bytes and the transaction; the length of the message.
-    const BEFORE: usize = 2 + 12 + 8 + 4;
+/// Converts a row of three columns (position, XID, message) to the frame that streaming would have delivered. This works in place, because a frame's header fits in the bytes that precede the row's message. Returns `None` for anything but a row.
+fn row_to_frame(mut row: BytesMut, clock: i64) -> Option<Bytes> {
+    // The column count, the position and the XID with their lengths, and the length of the message.
+    const HEADER_BYTES: usize = 2 + 12 + 8 + 4;
     if row.starts_with(SIGNATURE) {
         row.advance((SIGNATURE.len() + 8).min(row.len()));
     }
     let at: [u8; 8] = row.get(6..14)?.try_into().ok()?;
-    let head = row.get_mut(..BEFORE)?;
+    let head = row.get_mut(..HEADER_BYTES)?;
     head[1] = b'w';
     head[2..10].copy_from_slice(&at);
     head[10..18].copy_from_slice(&at);
@@ -373,7 +361,7 @@ mod tests {
         first.extend([0; 8]);
         first.extend(row(77, &[b'I', 0, 0, 0, 5, b'N', 0, 1, b'n']));
         for row in [first, row(77, &[b'I', 0, 0, 0, 5, b'N', 0, 1, b'n'])] {
-            let frame = frame(row, 5).unwrap();
+            let frame = row_to_frame(row, 5).unwrap();
             assert_eq!(header(&frame), (false, 77));
             let Frame::Message { sent_at, wal_at, message, .. } = Decoder::new().decode(frame).unwrap() else {
                 panic!()
@@ -381,21 +369,21 @@ mod tests {
             assert_eq!((sent_at.micros(), wal_at), (946_684_800_000_005, 77));
             assert!(matches!(*message, LogicalReplicationMessage::Insert { relation_id: 5, .. }));
         }
-        assert_eq!(frame(BytesMut::from(&[0xff, 0xff][..]), 5), None, "the end of a COPY");
+        assert_eq!(row_to_frame(BytesMut::from(&[0xff, 0xff][..]), 5), None, "the end of a COPY");
     }
 
     #[test]
-    fn a_block_is_worth_what_is_read_again_for_it() {
+    fn blocks_grow_with_the_wal_that_is_reread() {
         let mib = 1 << 20;
-        let log = SlotProgress { flushed: 1000 * mib + 5, confirmed: 100 * mib, restart: 100 * mib, clock: 0 };
-        let upto = |log: &SlotProgress, after, bytes| log.next(after, bytes).map(|block| block.upto);
-        assert_eq!(upto(&log, 100 * mib, 8 * mib), Some(108 * mib));
-        assert_eq!(upto(&log, 995 * mib, 8 * mib), Some(1000 * mib + 5), "no farther than the log");
-        assert_eq!(upto(&log, 990 * mib, 8 * mib), Some(1000 * mib + 5), "with a rest too small for a block");
-        assert_eq!(upto(&log, 999 * mib, 8 * mib), None, "what is near is streamed");
-        assert_eq!(upto(&log, 500 * mib, 8 * mib), Some(540 * mib), "what is read again makes it larger");
-        let log = SlotProgress { flushed: 4000 * mib, ..log };
-        assert_eq!(upto(&log, 2600 * mib, 8 * mib), Some(2850 * mib));
-        assert_eq!(upto(&log, 2700 * mib, 8 * mib), None, "and at last the stream cheaper");
+        let progress = SlotProgress { flushed: 1000 * mib + 5, confirmed: 100 * mib, restart: 100 * mib, clock: 0 };
+        let upto = |progress: &SlotProgress, after, bytes| progress.next_block(after, bytes).map(|block| block.upto);
+        assert_eq!(upto(&progress, 100 * mib, 8 * mib), Some(108 * mib));
+        assert_eq!(upto(&progress, 995 * mib, 8 * mib), Some(1000 * mib + 5), "no farther than the log");
+        assert_eq!(upto(&progress, 990 * mib, 8 * mib), Some(1000 * mib + 5), "with a rest too small for a block");
+        assert_eq!(upto(&progress, 999 * mib, 8 * mib), None, "what is near is streamed");
+        assert_eq!(upto(&progress, 500 * mib, 8 * mib), Some(540 * mib), "what is read again makes it larger");
+        let progress = SlotProgress { flushed: 4000 * mib, ..progress };
+        assert_eq!(upto(&progress, 2600 * mib, 8 * mib), Some(2850 * mib));
+        assert_eq!(upto(&progress, 2700 * mib, 8 * mib), None, "and at last the stream cheaper");
     }
 }

@@ -1,14 +1,11 @@
-//! The stream of a Citus node: shards under their table's name, and what the changes of Citus's catalog say.
+//! The stream of a Citus node: maps shards to their distributed table, and interprets changes to Citus's catalog.
 //!
-//! A connection asks once where the shards are, and speaks of every distributed table before it takes a change. If a shard has
-//! moved since a table's copy, that hides the table until it is copied again, so it does not matter how far the stream is behind.
-//! A later transaction that moves or makes shards ends the connection before it is taken, and the next one asks anew.
+//! A connection reads the shard placements once, and reports every distributed table before it processes any change. If a shard has moved since a table was copied, the table is hidden until it is recopied, so it does not matter how far the stream lags. A later transaction that moves or creates shards ends the connection before it is processed, and the next connection reads the placements again.
 //!
-//! The node where a transaction began commits its own part by an ordinary COMMIT, which also inserts the other parts' gids into
-//! `pg_dist_transaction`.
+//! The node where a transaction started commits its own branch with an ordinary COMMIT, which also inserts the other branches' gids into `pg_dist_transaction`.
 
 use crate::postgres::{Failure, Sql};
-use crate::record::Seen;
+use crate::record::XidSnapshot;
 use crate::source::postgres::decoding::assemble::{Change, TransactionAssembler};
 use crate::source::postgres::decoding::tuple::UnreadableChange;
 use crate::source::postgres::tables::copy;
@@ -17,13 +14,13 @@ use crate::source::postgres::tables::shards::{CitusNode, TableKind};
 use pg_walstream::protocol::LogicalReplicationMessage as Message;
 use rustc_hash::{FxHashMap, FxHashSet};
 
-/// Why a connection ends.
+/// The message for a connection that ends because shards changed.
 pub const SHARDS_CHANGE: &str = "a transaction changes the shards of Citus; the stream continues once that has ended";
 
 const SHELL_WRITTEN: &str = "a change came under the name of a distributed table, not of a shard. If \
      citus.enable_change_data_capture was on since the server started, restart it";
 
-/// Relations whose changes need a look.
+/// Relations whose changes need special handling.
 #[derive(Clone, Copy)]
 enum CitusRelation {
     Shell,
@@ -32,34 +29,33 @@ enum CitusRelation {
     Transactions { gid_column: usize },
 }
 
-/// What becomes of a message.
-pub enum Passage {
-    Goes,
-    Taken,
-    /// It ends a transaction that the connection knows too little of.
-    Reopen,
+/// What to do with a message.
+pub enum MessageAction {
+    Forward,
+    Consume,
+    /// The message ends a transaction that makes the connection's shard information outdated.
+    Reconnect,
 }
 
-/// What one connection knows of Citus. Other servers have it, too: Citus may be installed while they are read.
+/// One connection's Citus state. Every server has one, because Citus may be installed while it is being read.
 pub struct CitusStream {
     node: Option<CitusNode>,
-    /// The transactions that had ended before the node was asked.
-    seen: Seen,
+    /// The transactions that had ended before the node's metadata was read.
+    visible_xids: XidSnapshot,
     watched: FxHashMap<u32, CitusRelation>,
-    /// Open transactions after which the node has to be asked again.
-    outdating: FxHashSet<u32>,
+    /// Open transactions after which the metadata must be read again.
+    invalidating_xids: FxHashSet<u32>,
 }
 
 impl CitusStream {
-    /// # Errors
-    /// What the server said.
-    pub async fn ask(sql: &mut Sql) -> Result<Self, Failure> {
-        let seen = copy::seen_now(sql).await?;
-        let node = CitusNode::ask(sql).await?;
-        Ok(Self { node, seen, watched: FxHashMap::default(), outdating: FxHashSet::default() })
+    /// Reads the node's Citus metadata.
+    pub async fn load(sql: &mut Sql) -> Result<Self, Failure> {
+        let visible_xids = copy::current_snapshot(sql).await?;
+        let node = CitusNode::load(sql).await?;
+        Ok(Self { node, visible_xids, watched: FxHashMap::default(), invalidating_xids: FxHashSet::default() })
     }
 
-    /// Makes its table of a shard. Answers what the log tells the table by, or `None` if the relation is not replicated.
+    /// Replaces a shard with its distributed table. Returns the ID that identifies the table in the transaction log, or `None` if the relation is not replicated.
     pub fn relation(&mut self, relation: &mut Relation, assembler: &TransactionAssembler) -> Option<u32> {
         let Relation { id, namespace, name, columns, .. } = &*relation;
         let id = *id;
@@ -74,8 +70,8 @@ impl CitusStream {
         }
         let Some(node) = &self.node else { return Some(id) };
         let kind = node.kind(id, namespace, name);
-        if node.is_in_doubt(id, namespace, name) {
-            self.outdate(assembler);
+        if node.may_be_stale(id, namespace, name) {
+            self.invalidate(assembler);
         }
         let (table, watched) = match kind {
             TableKind::Ordinary => return Some(id),
@@ -84,28 +80,28 @@ impl CitusStream {
             TableKind::Shard(table) => (table, CitusRelation::Shard),
         };
         self.watched.insert(id, watched);
-        relation.stand_for(&table.shell);
+        relation.map_to_shell(&table.shell);
         Some(table.identity)
     }
 
-    fn outdate(&mut self, assembler: &TransactionAssembler) {
-        self.outdating.extend(assembler.open_xid().filter(|xid| !self.seen.contains(*xid)));
+    fn invalidate(&mut self, assembler: &TransactionAssembler) {
+        self.invalidating_xids.extend(assembler.open_xid().filter(|xid| !self.visible_xids.contains(*xid)));
     }
 
-    /// Looks at a message before the assembler takes it.
+    /// Inspects a message before the assembler receives it.
     ///
     /// # Errors
-    /// As [`TransactionAssembler::message`].
+    /// Same as [`TransactionAssembler::message`].
     pub fn message(
         &mut self,
         change: Change,
         message: &mut Message,
         assembler: &mut TransactionAssembler,
-    ) -> Result<Passage, String> {
-        if self.watched.is_empty() && self.outdating.is_empty() {
-            return Ok(Passage::Goes);
+    ) -> Result<MessageAction, String> {
+        if self.watched.is_empty() && self.invalidating_xids.is_empty() {
+            return Ok(MessageAction::Forward);
         }
-        let ends = match message {
+        let ended_xid = match message {
             &mut (Message::Insert { relation_id, .. }
             | Message::Update { relation_id, .. }
             | Message::Delete { relation_id, .. }) => return self.row(change, relation_id, message, assembler),
@@ -113,12 +109,12 @@ impl CitusStream {
             Message::Commit { .. } | Message::Prepare { .. } => assembler.open_xid(),
             Message::StreamCommit { xid, .. } | Message::StreamPrepare { xid, .. } => Some(*xid),
             Message::StreamAbort { xid, subtransaction_xid, .. } if xid == subtransaction_xid => {
-                self.outdating.remove(xid);
+                self.invalidating_xids.remove(xid);
                 None
             }
             _ => None,
         };
-        Ok(if ends.is_some_and(|xid| self.outdating.contains(&xid)) { Passage::Reopen } else { Passage::Goes })
+        Ok(if ended_xid.is_some_and(|xid| self.invalidating_xids.contains(&xid)) { MessageAction::Reconnect } else { MessageAction::Forward })
     }
 
     fn row(
@@ -127,34 +123,34 @@ impl CitusStream {
         relation: u32,
         message: &Message,
         assembler: &mut TransactionAssembler,
-    ) -> Result<Passage, String> {
+    ) -> Result<MessageAction, String> {
         match (self.watched.get(&relation), message) {
-            (None | Some(CitusRelation::Shard), _) => return Ok(Passage::Goes),
-            // Either from before the table was distributed, and then a copy has it, or from Citus's own decoder.
-            (Some(CitusRelation::Shell), _) => assembler.leave_out_of(relation, change, SHELL_WRITTEN.into())?,
-            (Some(CitusRelation::Placements), _) => self.outdate(assembler),
+            (None | Some(CitusRelation::Shard), _) => return Ok(MessageAction::Forward),
+            // The change either predates the table's distribution, in which case a copy has it, or comes from Citus's own decoder.
+            (Some(CitusRelation::Shell), _) => assembler.leave_out_change(relation, change, SHELL_WRITTEN.into())?,
+            (Some(CitusRelation::Placements), _) => self.invalidate(assembler),
             (Some(CitusRelation::Transactions { gid_column }), Message::Insert { tuple, .. }) => {
                 let gid = tuple.columns.get(*gid_column).ok_or("a row of pg_dist_transaction has no gid")?;
                 assembler.join(&String::from_utf8_lossy(gid.as_bytes()));
             }
             (Some(CitusRelation::Transactions { .. }), _) => {}
         }
-        Ok(Passage::Taken)
+        Ok(MessageAction::Consume)
     }
 
-    /// The replica does not know which rows are one shard's, so their table is copied again.
+    /// Handles a TRUNCATE. The replica does not know which rows belong to a shard, so the table is recopied.
     fn truncate(
         &self,
         change: Change,
         relations: &mut Vec<u32>,
         assembler: &mut TransactionAssembler,
-    ) -> Result<Passage, String> {
+    ) -> Result<MessageAction, String> {
         for relation in relations.extract_if(.., |relation| self.watched.contains_key(relation)) {
             if matches!(self.watched.get(&relation), Some(CitusRelation::Shard)) {
-                let truncated = UnreadableChange { cause: "a shard is truncated".into(), is_of_row: true };
-                assembler.leave_out_of(relation, change, truncated)?;
+                let truncated = UnreadableChange { cause: "a shard is truncated".into(), is_row_specific: true };
+                assembler.leave_out_change(relation, change, truncated)?;
             }
         }
-        Ok(Passage::Goes)
+        Ok(MessageAction::Forward)
     }
 }

@@ -1,4 +1,4 @@
-//! A replication connection: reads its socket and tells the server what it may forget, whoever stalls.
+//! A replication connection. It reads the socket and confirms positions to the server, even while its consumer is stalled.
 
 use crate::limits;
 use crate::postgres::{Failure, Target};
@@ -7,7 +7,7 @@ use crate::record::HybridTime;
 use crate::source::SourceError;
 use crate::source::postgres::decoding::frame;
 use crate::source::postgres::server::failover::ServerIdentity;
-use crate::source::postgres::server::slot::{GrowingTimeout, SlotReading};
+use crate::source::postgres::server::slot::{GrowingTimeout, SlotReadOptions};
 use crate::source::postgres::server::wire::ReplicationSession;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -16,33 +16,33 @@ use std::time::{Duration, SystemTime};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 
-/// What the stream, its keeper and its source tell one another. All positions are end positions and only grow.
+/// The state shared by a stream, its connection task and its source. All positions are end positions and only increase.
 #[derive(Default)]
 pub struct Positions {
-    /// The server may forget everything up to here.
-    confirm: AtomicU64,
-    /// The server was told so up to here.
+    /// The position that may be confirmed to the server.
+    confirmable: AtomicU64,
+    /// The position that has been confirmed to the server.
     confirmed: AtomicU64,
-    /// Whatever the server sent of what lies at or below is durable at the replica and in the log.
+    /// Everything that the server sent up to this position is durable on the replica and in the transaction log.
     logged: AtomicU64,
-    /// Somebody waits for the stream to come this far.
-    wanted: AtomicU64,
+    /// The highest position that a caller is waiting for the stream to reach.
+    requested: AtomicU64,
     /// The stream has read everything up to here.
     reached: AtomicU64,
-    /// `reached` at the last call of [`Self::is_resting`], and at the last one that returned true.
-    seen_at: AtomicU64,
-    rested_at: AtomicU64,
-    /// The server's warning that it waits for a standby, until it sends more.
+    /// `reached` at the last call of [`Self::has_newly_stalled`], and at the last one that returned true.
+    last_checked: AtomicU64,
+    last_stalled: AtomicU64,
+    /// The server's warning that it is waiting for a standby. Cleared when it sends more.
     standby_warning: parking_lot::Mutex<Option<String>>,
-    /// A large transaction is being sent before its end, and would be sent anew on another connection.
-    amid_large: AtomicBool,
+    /// Whether a large transaction is being streamed before its end. A new connection would receive it again from the start.
+    in_large_transaction: AtomicBool,
     changed: Notify,
 }
 
 impl Positions {
-    /// Asks the server where it is until the stream has come this far.
+    /// Pings the server for its position until the stream has reached `position`.
     pub fn request(&self, position: u64) {
-        self.wanted.fetch_max(position, Ordering::Relaxed);
+        self.requested.fetch_max(position, Ordering::Relaxed);
         self.changed.notify_one();
     }
 
@@ -55,11 +55,11 @@ impl Positions {
         self.reached.fetch_max(position, Ordering::Relaxed);
     }
 
-    /// Whether the stream has stayed at one position since the last call. True once for a position.
-    pub fn is_resting(&self) -> bool {
+    /// Whether the stream has not advanced since the last call. Returns true only once per position.
+    pub fn has_newly_stalled(&self) -> bool {
         let reached = self.reached();
-        self.seen_at.swap(reached, Ordering::Relaxed) == reached
-            && self.rested_at.swap(reached, Ordering::Relaxed) != reached
+        self.last_checked.swap(reached, Ordering::Relaxed) == reached
+            && self.last_stalled.swap(reached, Ordering::Relaxed) != reached
     }
 
     #[must_use]
@@ -71,73 +71,72 @@ impl Positions {
         *self.standby_warning.lock() = warning;
     }
 
-    /// Says whether a large transaction is being sent before its end.
-    pub fn set_amid_large(&self, amid: bool) {
-        self.amid_large.store(amid, Ordering::Relaxed);
+    /// Sets whether a large transaction is being streamed before its end.
+    pub fn set_in_large_transaction(&self, value: bool) {
+        self.in_large_transaction.store(value, Ordering::Relaxed);
     }
 
-    /// Whether there is something to forget that the server was not told.
-    fn has_news(&self) -> bool {
-        self.confirm.load(Ordering::Relaxed) > self.confirmed.load(Ordering::Relaxed)
+    /// Whether there is a position that has not been confirmed to the server yet.
+    fn has_unconfirmed(&self) -> bool {
+        self.confirmable.load(Ordering::Relaxed) > self.confirmed.load(Ordering::Relaxed)
     }
 
-    /// The log has everything up to here.
+    /// Returns the position up to which the transaction log is complete.
     #[must_use]
     pub fn logged(&self) -> u64 {
         self.logged.load(Ordering::Relaxed)
     }
 
-    /// The log has everything up to a position.
+    /// Records that the transaction log is complete up to `upto`.
     pub fn set_logged(&self, upto: u64) {
         self.logged.fetch_max(upto, Ordering::Relaxed);
     }
 
-    /// The server was told to forget up to here.
+    /// Returns the position that has been confirmed to the server.
     #[must_use]
     pub fn confirmed(&self) -> u64 {
         self.confirmed.load(Ordering::Relaxed)
     }
 
-    /// The server may forget everything up to a position.
+    /// Allows `position` to be confirmed to the server.
     pub fn confirm(&self, position: u64) {
-        if self.confirm.fetch_max(position, Ordering::Relaxed) < position {
+        if self.confirmable.fetch_max(position, Ordering::Relaxed) < position {
             self.changed.notify_one();
         }
     }
 }
 
-/// What a connection brought at once, or what ended it.
+/// The frames from one read, or the error that ended the connection.
 pub type FrameGroup = Result<Vec<Bytes>, SourceError>;
 
 /// Why the server is sent a status update.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum StatusUpdate {
-    /// It is time, or there is something to forget.
+    /// The feedback interval has elapsed, or there is a new position to confirm.
     Feedback,
-    /// It asked. A server that shuts down asks until its client has *flushed* everything; where that is not said, what
-    /// was received counts. So an answer without news leaves it out, and no server waits for an applier to shut down.
+    /// The server requested a reply. During shutdown it repeats the request until its client has *flushed* everything, but uses the received position if no flush position is given. A reply with nothing new to confirm therefore omits it, so that a shutdown never waits for the applier.
     Reply,
-    /// It is asked where it is.
+    /// Requests the server's position.
     Ping,
 }
 
-/// What came of blocks, from one connection of a stream to the next.
+/// The outcome of reading in blocks, carried from one connection of a stream to the next.
 #[derive(Debug)]
 pub struct BlockAttempts {
-    /// One failed while somebody listened: whoever connects next had better stream, and hears whether it lasts.
+    /// Whether an attempt failed while the stream had a consumer. The next connection then streams, which shows whether the error persists.
     pub failed: AtomicBool,
-    /// For how long a connection streams before it is left for blocks; longer after those that brought nothing.
-    pub patience: GrowingTimeout,
+    /// How long a connection streams before it switches to blocks. Grows after attempts that returned nothing.
+    pub streaming_limit: GrowingTimeout,
 }
 
 impl Default for BlockAttempts {
     fn default() -> Self {
-        Self { failed: AtomicBool::new(false), patience: GrowingTimeout::new(limits::STREAMS_BEFORE_BLOCKS) }
+        Self { failed: AtomicBool::new(false), streaming_limit: GrowingTimeout::new(limits::STREAMS_BEFORE_BLOCKS) }
     }
 }
 
 impl BlockAttempts {
-    /// Whether the next connection may begin in blocks.
+    /// Whether the next connection may start with blocks. Clears `failed`.
     pub fn may_begin(&self) -> bool {
         !self.failed.swap(false, Ordering::Relaxed)
     }
@@ -148,30 +147,26 @@ pub struct Connection {
     pub target: Target,
     pub identity: ServerIdentity,
     pub session: ReplicationSession,
-    pub reading: SlotReading,
-    /// What it shares with the stream that it feeds.
+    pub read_options: SlotReadOptions,
+    /// The state shared with the stream.
     pub positions: Arc<Positions>,
-    /// Where that stream takes what comes.
+    /// Sends the received frames to the stream.
     pub groups: mpsc::Sender<FrameGroup>,
-    /// Everything that ends at or below was received.
+    /// Everything that ends at or before this position has been received.
     pub received: u64,
-    /// The same at its beginning, where that lies amid a transaction: `received` is 0 then.
+    /// The same position at the start of the connection, even if it resumes within a transaction. `received` is 0 in that case.
     pub resumed_at: u64,
-    /// How often the server must hear of us at least. It is asked where it is as often, so that the age of its last answer
-    /// tells how well it is.
-    pub feedback: Duration,
-    /// What came of blocks; `None` where the server does not answer well in these.
+    /// The maximum interval between status updates. The server is pinged as often, so that the age of its last response indicates its health.
+    pub feedback_interval: Duration,
+    /// The outcome of reading in blocks, or `None` if blocks cannot be used with this server.
     pub attempts: Option<Arc<BlockAttempts>>,
 }
 
 impl Connection {
-    /// Begins to stream.
-    ///
-    /// # Errors
-    /// What the server or the way to it said.
+    /// Starts streaming.
     pub async fn start(&mut self) -> Result<(), SourceError> {
-        let started = self.session.start(&self.reading.stream(self.received)).await;
-        started.map_err(|failure| failure.at(&self.target.label()))
+        let started = self.session.start(&self.read_options.stream_command(self.received)).await;
+        started.map_err(|failure| failure.to_source_error(&self.target.label()))
     }
 
     /// Reads the socket until the stream is dropped or the connection ends.
@@ -185,9 +180,9 @@ impl Connection {
         let _ = groups.send(Err(error)).await;
     }
 
-    /// Why the connection has ended.
-    pub(super) fn at(&self, failure: &Failure) -> SourceError {
-        self.reading.ended(failure, &self.target)
+    /// Converts the failure that ended the connection.
+    pub(super) fn source_error(&self, failure: &Failure) -> SourceError {
+        self.read_options.on_failure(failure, &self.target)
     }
 }
 
@@ -195,21 +190,21 @@ impl Connection {
 struct Feed {
     connection: Connection,
     time: StreamingTime,
-    /// What was read last, until the stream takes it.
+    /// The last frames read, until the stream has capacity for them.
     waiting: Option<Vec<Bytes>>,
-    /// What the stream took last is large, and may wait to be decoded.
+    /// Whether the last group sent to the stream is large and may still be waiting to be decoded.
     is_large: bool,
-    /// What the newest ping asked for, and whether anything has come since.
+    /// The position that the last ping was sent for, and whether anything has arrived since.
     pinged_for: u64,
-    answered: bool,
-    heard_at: Instant,
-    last_told: Instant,
+    got_response: bool,
+    last_received_at: Instant,
+    last_status_at: Instant,
 }
 
 impl Feed {
     fn new(connection: Connection) -> Self {
-        let limit = connection.attempts.as_ref().map(|attempts| attempts.patience.now());
-        let time = StreamingTime { limit, resumed_at: connection.received, began: None, stalled: Duration::ZERO };
+        let limit = connection.attempts.as_ref().map(|attempts| attempts.streaming_limit.current());
+        let time = StreamingTime { limit, resumed_at: connection.received, started_at: None, stalled: Duration::ZERO };
         let now = Instant::now();
         Self {
             connection,
@@ -217,42 +212,42 @@ impl Feed {
             waiting: None,
             is_large: false,
             pinged_for: 0,
-            answered: true,
-            heard_at: now,
-            last_told: now,
+            got_response: true,
+            last_received_at: now,
+            last_status_at: now,
         }
     }
 
-    /// Runs until the stream is dropped, or the connection has ended and why.
+    /// Runs until the stream is dropped or the connection fails.
     async fn run(&mut self) -> Result<(), SourceError> {
         loop {
-            // While the stream stalls, an answer would only queue up behind what it has not taken.
+            // While the stream is stalled, a response would only queue up behind its unprocessed frames.
             let reads = self.waiting.is_none() && !self.is_large;
-            let is_short = reads && self.ask_if_short().await?;
-            let soon = (is_short && self.answered) || self.connection.positions.has_news();
-            let due = self.last_told + if soon { limits::PING_INTERVAL } else { self.connection.feedback };
+            let is_behind = reads && self.ping_if_behind().await?;
+            let soon = (is_behind && self.got_response) || self.connection.positions.has_unconfirmed();
+            let due = self.last_status_at + if soon { limits::PING_INTERVAL } else { self.connection.feedback_interval };
             let Connection { session, positions, groups, received, .. } = &mut self.connection;
             let read = tokio::select! {
                 () = groups.closed() => {
-                    // The server learns what it may forget before it hears that nobody listens.
+                    // Confirm the last position before disconnecting.
                     let _ = send_status(session, positions, *received, StatusUpdate::Feedback).await;
                     return Ok(());
                 }
                 permit = groups.reserve(), if self.waiting.is_some() => {
                     let Ok(permit) = permit else { return Ok(()) };
-                    self.time.add_stall(self.heard_at.elapsed());
+                    self.time.add_stall(self.last_received_at.elapsed());
                     if let Some(group) = self.waiting.take() {
                         self.is_large = group.iter().map(Bytes::len).sum::<usize>() > limits::FRAME_GROUP_BYTES_LARGE;
                         permit.send(Ok(group));
                     }
-                    self.heard_at = Instant::now();
+                    self.last_received_at = Instant::now();
                     continue;
                 }
                 all = groups.reserve_many(groups.max_capacity()), if self.is_large && self.waiting.is_none() => {
                     if all.is_err() {
                         return Ok(());
                     }
-                    (self.is_large, self.heard_at) = (false, Instant::now());
+                    (self.is_large, self.last_received_at) = (false, Instant::now());
                     continue;
                 }
                 read = session.read(), if reads => Some(read),
@@ -261,122 +256,122 @@ impl Feed {
             };
             let update = match read {
                 Some(read) => {
-                    let group = read.map_err(|failure| self.connection.at(&failure))?;
+                    let group = read.map_err(|failure| self.connection.source_error(&failure))?;
                     if !self.on_read(group) {
                         continue;
                     }
                     StatusUpdate::Reply
                 }
-                None if self.answered && reads => StatusUpdate::Ping,
+                None if self.got_response && reads => StatusUpdate::Ping,
                 None => StatusUpdate::Feedback,
             };
             self.send_status(update).await?;
         }
     }
 
-    /// Whether the stream has not come as far as somebody waits for; the server is then asked where it is.
+    /// Returns whether the stream has yet to reach a requested position, and pings the server if so.
     ///
     /// # Errors
-    /// The server is silent, or so far ahead that blocks are faster.
-    async fn ask_if_short(&mut self) -> Result<bool, SourceError> {
+    /// The server does not respond, or is so far ahead that blocks are faster.
+    async fn ping_if_behind(&mut self) -> Result<bool, SourceError> {
         let Connection { target, positions, received, .. } = &self.connection;
-        if !self.answered && self.heard_at.elapsed() > limits::CONNECTION_DEAD_AFTER {
-            // What stands between may hold a connection open whose other end is gone.
+        if !self.got_response && self.last_received_at.elapsed() > limits::CONNECTION_DEAD_AFTER {
+            // A proxy or firewall may keep a connection open after its other end has died.
             let seconds = limits::CONNECTION_DEAD_AFTER.as_secs();
-            let silent = Failure::lost(format!("the server has not answered for {seconds} s"));
-            return Err(self.connection.at(&silent));
+            let silent = Failure::connection(format!("the server has not answered for {seconds} s"));
+            return Err(self.connection.source_error(&silent));
         }
-        let wanted = positions.wanted.load(Ordering::Relaxed);
-        if wanted <= *received {
+        let requested = positions.requested.load(Ordering::Relaxed);
+        if requested <= *received {
             return Ok(false);
         }
-        let far_behind = wanted > received + limits::BLOCK_BYTES && !positions.amid_large.load(Ordering::Relaxed);
+        let far_behind = requested > received + limits::BLOCK_BYTES && !positions.in_large_transaction.load(Ordering::Relaxed);
         if far_behind && self.time.is_too_long() {
-            let mib = (wanted - received) >> 20;
+            let mib = (requested - received) >> 20;
             return Err(SourceError::Retry(
                 target.label().problem(Kind::SourceUnavailable, format!("{mib} MiB behind: to be read in blocks")),
             ));
         }
-        if wanted > self.pinged_for {
+        if requested > self.pinged_for {
             self.send_status(StatusUpdate::Ping).await?;
-            self.pinged_for = wanted;
+            self.pinged_for = requested;
         }
         Ok(true)
     }
 
-    /// Takes what came; whether the server wants a reply.
+    /// Handles received frames. Returns whether the server requests a reply.
     fn on_read(&mut self, group: Vec<Bytes>) -> bool {
-        (self.answered, self.heard_at) = (true, Instant::now());
-        let (mut reply_wanted, before) = (false, self.connection.received);
+        (self.got_response, self.last_received_at) = (true, Instant::now());
+        let (mut reply_requested, before) = (false, self.connection.received);
         for frame in &group {
-            let (wanted, position) = frame::header(frame);
-            reply_wanted |= wanted;
+            let (requested, position) = frame::header(frame);
+            reply_requested |= requested;
             self.connection.received = self.connection.received.max(position);
         }
         let warning = self.connection.session.standby_warning.take();
         if warning.is_some() || self.connection.received > before {
             self.connection.positions.set_standby_warning(warning);
         }
-        self.time.on_received(self.connection.received, self.heard_at);
+        self.time.on_received(self.connection.received, self.last_received_at);
         self.waiting = Some(group);
-        reply_wanted
+        reply_requested
     }
 
     async fn send_status(&mut self, update: StatusUpdate) -> Result<(), SourceError> {
         let Connection { session, positions, received, .. } = &mut self.connection;
         let sent = send_status(session, positions, *received, update).await;
-        sent.map_err(|failure| self.connection.at(&failure))?;
-        self.last_told = Instant::now();
-        self.answered &= update != StatusUpdate::Ping;
+        sent.map_err(|failure| self.connection.source_error(&failure))?;
+        self.last_status_at = Instant::now();
+        self.got_response &= update != StatusUpdate::Ping;
         Ok(())
     }
 }
 
-/// For how long a connection streams, and how much of that its server could not help.
+/// How long a connection has been streaming, and how much of that time was not the server's fault.
 struct StreamingTime {
-    /// After so long it is left for blocks, if it is far behind; `None` where the server does not answer well in these.
+    /// How long to stream before switching to blocks, if far behind. `None` if blocks cannot be used with this server.
     limit: Option<Duration>,
     resumed_at: u64,
-    /// When the server came to what is new. What it reads again before, it would read again on every connection.
-    began: Option<Instant>,
-    /// How long the applier has let it wait since: where that is most of the time, blocks would not help.
+    /// When the server reached new WAL. The time before that is spent rereading, which every connection would repeat.
+    started_at: Option<Instant>,
+    /// How long the applier has stalled the connection since then. If that is most of the time, blocks would not help.
     stalled: Duration,
 }
 
 impl StreamingTime {
     fn on_received(&mut self, position: u64, now: Instant) {
         if position > self.resumed_at {
-            self.began.get_or_insert(now);
+            self.started_at.get_or_insert(now);
         }
     }
 
     fn add_stall(&mut self, time: Duration) {
-        if self.began.is_some() {
+        if self.started_at.is_some() {
             self.stalled += time;
         }
     }
 
     fn is_too_long(&self) -> bool {
-        let time = self.began.map_or(Duration::ZERO, |began| began.elapsed());
+        let time = self.started_at.map_or(Duration::ZERO, |started_at| started_at.elapsed());
         self.limit.is_some_and(|limit| time > limit) && self.stalled < time / 2
     }
 }
 
-/// Tells the server how far its reader is, and what it may forget.
+/// Sends the received and confirmed positions to the server.
 ///
 /// # Errors
-/// A connection that is gone.
+/// The connection is lost.
 pub async fn send_status(
     session: &mut ReplicationSession,
     positions: &Positions,
     received: u64,
     update: StatusUpdate,
 ) -> Result<(), Failure> {
-    let confirm = positions.confirm.load(Ordering::Relaxed);
-    let flushed = if update == StatusUpdate::Reply && !positions.has_news() { 0 } else { confirm };
+    let confirmable = positions.confirmable.load(Ordering::Relaxed);
+    let flushed = if update == StatusUpdate::Reply && !positions.has_unconfirmed() { 0 } else { confirmable };
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let now = HybridTime::from_micros(u64::try_from(now.as_micros()).unwrap_or(u64::MAX));
     session.write(&frame::status_update(received, flushed, now, update == StatusUpdate::Ping)).await?;
-    positions.confirmed.fetch_max(confirm, Ordering::Relaxed);
+    positions.confirmed.fetch_max(confirmable, Ordering::Relaxed);
     Ok(())
 }

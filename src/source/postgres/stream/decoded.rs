@@ -1,8 +1,8 @@
-//! A running stream: takes what its connection brought, decodes it, learns the shapes of tables, and assembles.
+//! A running stream: decodes its connection's frames, resolves table layouts, and assembles batches.
 
-use super::citus::{CitusStream, Passage, SHARDS_CHANGE};
+use super::citus::{CitusStream, MessageAction, SHARDS_CHANGE};
 use super::connection::{FrameGroup, Positions};
-use crate::coordinator::MarkerFault;
+use crate::coordinator::MarkerError;
 use crate::metrics::{CAUSE, MARKER_FAULTS};
 use crate::postgres::{Failure, Sql, Target};
 use crate::problem::Kind;
@@ -10,12 +10,12 @@ use crate::record::{HybridTime, OpId};
 use crate::source::postgres::decoding::assemble::{Change, TransactionAssembler};
 use crate::source::postgres::decoding::charset::Charset;
 use crate::source::postgres::decoding::commit_watch::CommitWatch;
-use crate::source::postgres::decoding::confirm::Confirmable;
+use crate::source::postgres::decoding::confirm::ConfirmTracker;
 use crate::source::postgres::decoding::frame::{Decoder, Frame};
 use crate::source::postgres::decoding::gid::GidPattern;
 use crate::source::postgres::decoding::gid_watch::GidWatch;
 use crate::source::postgres::decoding::long_values::TextConverter;
-use crate::source::postgres::decoding::transaction::UntoldChange;
+use crate::source::postgres::decoding::transaction::UnreplicableChange;
 use crate::source::postgres::tables::column_watch::ColumnWatch;
 use crate::source::postgres::tables::relation::Relation;
 use crate::source::postgres::tables::rules::TableRules;
@@ -30,87 +30,86 @@ use tokio::sync::mpsc;
 
 pub struct PostgresStream {
     pub target: Target,
-    /// Where the keeper's frames come out.
+    /// Receives the frames from the connection task.
     pub groups: mpsc::Receiver<FrameGroup>,
-    /// What the keeper is told.
+    /// The state shared with the connection task.
     pub positions: Arc<Positions>,
-    /// The log's catalog of tables.
+    /// The table catalog in the transaction log.
     pub catalog: Arc<dyn Catalog>,
     /// Which tables are replicated.
     pub rules: Arc<TableRules>,
     pub publication: String,
-    /// What of a gid names the transaction.
+    /// Extracts the transaction ID from a gid.
     pub gids: GidPattern,
-    /// Where gids are looked at that nothing joins.
+    /// Detects similar gids that the pattern does not group.
     pub gid_watch: GidWatch,
     pub columns: ColumnWatch,
     pub citus: CitusStream,
-    /// A session to ask for the columns of tables.
+    /// A session for querying table columns.
     pub sql: Option<Sql>,
-    /// Where the messages go.
     pub assembler: TransactionAssembler,
     pub commits: CommitWatch,
-    /// State of the connection, empty at its start.
+    /// The decoding state, which is empty when the connection starts.
     pub state: DecodeState,
-    /// Who answers, as the log is to keep it.
+    /// The connected server's identity, as stored in the transaction log.
     pub identity: String,
-    /// Where the slot begins, if that is elsewhere than where the log is.
+    /// Where the slot starts, if that differs from the transaction log's position.
     pub start: Option<OpId>,
-    /// Where the server's WAL ended when it was connected to.
+    /// Where the server's WAL ended when the connection was opened.
     pub backlog_end: OpId,
 }
 
-/// Tables that a transaction lacks changes of, and where it ends.
-type MissingChanges = Vec<(UntoldChange, Option<OpId>)>;
+/// A transaction's unreplicable changes, each with the transaction's end position.
+type MissingChanges = Vec<(UnreplicableChange, Option<OpId>)>;
 
-/// How far a connection is.
+/// The decoding state of one connection.
 pub struct DecodeState {
     decoder: Decoder,
     frames: VecDeque<Bytes>,
-    /// A table whose shape must be known before the next frame is looked at.
+    /// A RELATION message whose layout must be resolved before the next frame is processed.
     relation: Option<Box<LogicalReplicationMessage>>,
-    /// The end of a transaction that lacks changes of these tables: whether it may go on without them is asked first.
+    /// The end of a transaction with unreplicable changes. It waits for permission to omit them.
     missing: Option<(MissingChanges, Change, HybridTime, Box<LogicalReplicationMessage>)>,
-    /// A change whose binary values are to be put into words first.
+    /// A change whose binary values must first be converted to text.
     binary_row: Option<(Change, HybridTime, Box<LogicalReplicationMessage>)>,
-    words: TextConverter,
-    /// Values come in binary form; to be unset once that is no longer needed.
+    converter: TextConverter,
+    /// Present while values arrive in binary format. The flag is cleared once that is no longer needed.
     in_binary: Option<Arc<AtomicBool>>,
-    /// Once the server may forget up to here, values may come as text again.
+    /// Once this position is acknowledged, values may be requested as text again.
     text_from: Option<OpId>,
     failed: Option<SourceError>,
-    confirmable: Confirmable,
-    /// Markers without effect are named once a connection.
-    has_named_markers: bool,
+    confirm_tracker: ConfirmTracker,
+    /// Whether ignored markers have been logged, which happens once per connection.
+    has_logged_markers: bool,
 }
 
 impl DecodeState {
-    /// For a connection that has just begun to stream.
+    /// Creates the state for a connection that has just started streaming.
     #[must_use]
     pub fn new(in_binary: Option<Arc<AtomicBool>>, charset: Option<Charset>) -> Self {
         Self {
-            decoder: Decoder::reading(charset),
+            decoder: Decoder::with_charset(charset),
             frames: VecDeque::new(),
             relation: None,
             missing: None,
             binary_row: None,
-            words: TextConverter::default(),
+            converter: TextConverter::default(),
             in_binary,
             text_from: None,
             failed: None,
-            confirmable: Confirmable::default(),
-            has_named_markers: false,
+            confirm_tracker: ConfirmTracker::default(),
+            has_logged_markers: false,
         }
     }
 
-    /// Whether somebody has to be asked before the next frame is looked at.
-    fn has_question(&self) -> bool {
+    /// Whether a message is waiting for a query that must finish before the next frame is processed.
+    fn has_pending(&self) -> bool {
         self.relation.is_some() || self.binary_row.is_some() || self.missing.is_some()
     }
 }
 
 impl PostgresStream {
-    fn take(&mut self, frame: Bytes) -> Result<(), String> {
+    fn process_frame(&mut self, frame: Bytes) -> Result<(), String> {
         match self.state.decoder.decode(frame)? {
             Frame::Keepalive { end, sent_at } => self.assembler.keepalive(end, sent_at),
             Frame::Message { message, .. } if Relation::from_message(&message).is_some() => {
@@ -119,9 +118,9 @@ impl PostgresStream {
             Frame::Message { sent_at, wal_at, sub_xid, mut message } => {
                 self.commits.observe(&message, sub_xid);
                 match self.citus.message(Change { wal_at, sub_xid }, &mut message, &mut self.assembler)? {
-                    Passage::Goes => {}
-                    Passage::Taken => return Ok(()),
-                    Passage::Reopen => {
+                    MessageAction::Forward => {}
+                    MessageAction::Consume => return Ok(()),
+                    MessageAction::Reconnect => {
                         self.state.failed = Some(SourceError::Retry(
                             self.target.label().problem(Kind::SourceUnavailable, SHARDS_CHANGE),
                         ));
@@ -131,7 +130,7 @@ impl PostgresStream {
                 if let LogicalReplicationMessage::Prepare { gid, .. }
                 | LogicalReplicationMessage::StreamPrepare { gid, .. } = &*message
                 {
-                    self.gid_watch.saw(&self.gids, self.target.name(), gid);
+                    self.gid_watch.observe(&self.gids, self.target.name(), gid);
                 }
                 let is_row = matches!(
                     &*message,
@@ -154,23 +153,23 @@ impl PostgresStream {
         Ok(())
     }
 
-    /// Asks what the frame that was taken last waits for.
-    async fn ask(&mut self) -> Result<(), SourceError> {
+    /// Runs the query that the pending message is waiting for.
+    async fn resolve_pending(&mut self) -> Result<(), SourceError> {
         if self.state.relation.is_some() {
-            self.ask_shape().await
+            self.resolve_layout().await
         } else if self.state.binary_row.is_some() {
-            self.ask_texts().await
+            self.convert_binary_row().await
         } else {
             self.end_incomplete().await
         }
     }
 
-    /// Ends the transaction that lacks changes, if it may go on without them.
+    /// Ends the transaction with unreplicable changes, if they may be omitted.
     async fn end_incomplete(&mut self) -> Result<(), SourceError> {
-        for (UntoldChange { table, cause, is_of_row }, end) in
+        for (UnreplicableChange { table, cause, is_row_specific: is_of_row }, end) in
             self.state.missing.iter().flat_map(|(missing, ..)| missing)
         {
-            let cause = cause.clone().at(&self.target.label()).of_table(table);
+            let cause = cause.clone().at(&self.target.label()).with_table(table);
             let cause = match is_of_row {
                 true => cause.with_remedy("the table is copied again, which works once that is done"),
                 false => cause.with_recopy(table),
@@ -182,11 +181,11 @@ impl PostgresStream {
         }
         let Some((_, change, sent_at, message)) = self.state.missing.take() else { return Ok(()) };
         let ended = self.assembler.message(change, sent_at, *message);
-        ended.map_err(|damage| SourceError::Stop(self.target.label().problem(Kind::SourceError, damage.to_string())))
+        ended.map_err(|violation| SourceError::Stop(self.target.label().problem(Kind::SourceError, violation.to_string())))
     }
 
-    /// Puts a change's binary values into words, and takes it.
-    async fn ask_texts(&mut self) -> Result<(), SourceError> {
+    /// Converts the pending change's binary values to text, and passes it to the assembler.
+    async fn convert_binary_row(&mut self) -> Result<(), SourceError> {
         let Self { target, sql, state, .. } = self;
         let session = match sql {
             Some(session) => session,
@@ -202,27 +201,26 @@ impl PostgresStream {
             _ => return Ok(()),
         };
         for tuple in tuples.into_iter().flatten() {
-            if let Err(failure) = state.words.put(session, relation, tuple).await {
+            if let Err(failure) = state.converter.convert(session, relation, tuple).await {
                 *sql = None;
-                return Err(failure.at(&target.label()));
+                return Err(failure.to_source_error(&target.label()));
             }
         }
         let Some((change, sent_at, message)) = state.binary_row.take() else { return Ok(()) };
-        let taken = self.assembler.message(change, sent_at, *message);
-        taken.map_err(|damage| SourceError::Stop(self.target.label().problem(Kind::SourceError, damage.to_string())))
+        let result = self.assembler.message(change, sent_at, *message);
+        result.map_err(|violation| SourceError::Stop(self.target.label().problem(Kind::SourceError, violation.to_string())))
     }
 
-    /// Learns the shape of the table that waits for it. Starts anew when it is cancelled, but keeps the session: else a
-    /// server farther away than its caller is patient would be connected to for ever.
-    async fn ask_shape(&mut self) -> Result<(), SourceError> {
+    /// Resolves the layout of the pending relation. If canceled, it restarts but keeps its session. Otherwise a server whose latency exceeds the caller's timeout would be reconnected to forever.
+    async fn resolve_layout(&mut self) -> Result<(), SourceError> {
         let Self { target, catalog, rules, publication, sql, state, .. } = self;
         let Some(mut relation) = state.relation.as_deref().and_then(Relation::from_message) else { return Ok(()) };
         let id = relation.id;
         if state.in_binary.is_some() {
-            state.words.learn(id, relation.columns.iter().map(|column| column.type_id).collect());
+            state.converter.set_types(id, relation.columns.iter().map(|column| column.type_id).collect());
         }
-        let spoken = self.citus.relation(&mut relation, &self.assembler);
-        if spoken.is_none() || rules.name_of(&relation.namespace, &relation.name).is_none() {
+        let relation_id = self.citus.relation(&mut relation, &self.assembler);
+        if relation_id.is_none() || rules.name_of(&relation.namespace, &relation.name).is_none() {
             self.assembler.exclude(id);
             self.state.relation = None;
             return Ok(());
@@ -233,34 +231,34 @@ impl PostgresStream {
             Some(session) => session,
             None => sql.insert(target.session().await?),
         };
-        let asked = relation.ask_for_key(session, publication).await.map_err(|failure| failure.at(&server));
-        let shape = match asked {
-            Ok(()) => relation.shape(session, &server, catalog.as_ref(), spoken).await,
+        let loaded = relation.load_key(session, publication).await.map_err(|failure| failure.to_source_error(&server));
+        let layout = match loaded {
+            Ok(()) => relation.layout(session, &server, catalog.as_ref(), relation_id).await,
             Err(error) => Err(error),
         };
-        // After an error the session may be of no further use.
-        let shape = shape.inspect_err(|_| *sql = None)?;
-        self.assembler.relation(id, Arc::new(shape));
+        // The session may be unusable after an error.
+        let layout = layout.inspect_err(|_| *sql = None)?;
+        self.assembler.relation(id, Arc::new(layout));
         self.state.relation = None;
         Ok(())
     }
 
-    fn received(&mut self, group: Option<FrameGroup>) {
+    fn on_received(&mut self, group: Option<FrameGroup>) {
         match group {
             Some(Ok(frames)) => {
-                self.positions.set_amid_large(self.assembler.is_amid_large());
+                self.positions.set_in_large_transaction(self.assembler.has_streamed_transaction());
                 self.state.frames = frames.into();
             }
             Some(Err(error)) => self.state.failed = Some(error),
-            None => self.state.failed = Some(Failure::lost("nobody reads it any more").at(&self.target.label())),
+            None => self.state.failed = Some(Failure::connection("nobody reads it any more").to_source_error(&self.target.label())),
         }
     }
 
-    fn hand_over(&mut self, mut event: StreamEvent) -> StreamEvent {
+    fn deliver(&mut self, mut event: StreamEvent) -> StreamEvent {
         if let StreamEvent::Batch(batch) = &mut event {
             batch.last_commit = self.commits.take_upto(batch.upto.term);
             self.positions.set_reached(batch.upto.max(batch.head).term);
-            self.state.confirmable.handed_over(batch);
+            self.state.confirm_tracker.on_delivered(batch);
             self.confirm();
             self.count_ignored_markers();
         }
@@ -269,20 +267,20 @@ impl PostgresStream {
 
     fn count_ignored_markers(&mut self) {
         let ignored @ 1.. = self.assembler.take_ignored_markers() else { return };
-        ::metrics::counter!(MARKER_FAULTS, CAUSE => MarkerFault::Ignored.to_string()).increment(ignored);
-        if !std::mem::replace(&mut self.state.has_named_markers, true) {
-            let mend =
+        ::metrics::counter!(MARKER_FAULTS, CAUSE => MarkerError::Ignored.to_string()).increment(ignored);
+        if !std::mem::replace(&mut self.state.has_logged_markers, true) {
+            let remedy =
                 "write it by pg_logical_emit_message(true, …) in a transaction that ends with COMMIT, not PREPARE";
-            tracing::warn!(cause = %MarkerFault::Ignored, "{}: a marker has no effect; {mend}", self.target.label());
+            tracing::warn!(cause = %MarkerError::Ignored, "{}: a marker has no effect; {remedy}", self.target.label());
         }
     }
 
     fn confirm(&self) {
-        if let Some(position) = self.state.confirmable.confirm() {
+        if let Some(position) = self.state.confirm_tracker.confirmable() {
             self.positions.confirm(position);
         }
-        if let Some(taken) = self.state.confirmable.taken() {
-            self.positions.set_logged(taken.term);
+        if let Some(processed) = self.state.confirm_tracker.processed() {
+            self.positions.set_logged(processed.term);
         }
     }
 }
@@ -292,10 +290,10 @@ impl Stream for PostgresStream {
     async fn next(&mut self) -> Result<StreamEvent, SourceError> {
         loop {
             if let Some(event) = self.assembler.poll(false) {
-                return Ok(self.hand_over(event));
+                return Ok(self.deliver(event));
             }
-            if self.state.has_question() && self.state.failed.is_none() {
-                match self.ask().await {
+            if self.state.has_pending() && self.state.failed.is_none() {
+                match self.resolve_pending().await {
                     Ok(()) => {}
                     // The frame is kept: the next call tries again.
                     Err(error @ SourceError::Retry(_)) => return Err(error),
@@ -306,32 +304,32 @@ impl Stream for PostgresStream {
             if self.state.failed.is_none()
                 && let Some(frame) = self.state.frames.pop_front()
             {
-                if let Err(damage) = self.take(frame) {
+                if let Err(violation) = self.process_frame(frame) {
                     self.state.failed =
-                        Some(SourceError::Stop(self.target.label().problem(Kind::SourceError, damage.to_string())));
+                        Some(SourceError::Stop(self.target.label().problem(Kind::SourceError, violation.to_string())));
                 }
                 continue;
             }
             if self.state.failed.is_none()
                 && let Ok(group) = self.groups.try_recv()
             {
-                self.received(Some(group));
+                self.on_received(Some(group));
                 continue;
             }
-            // Nothing more has come: what is there need not wait.
+            // No more frames are available, so emit the partial batch.
             if let Some(event) = self.assembler.poll(true) {
-                return Ok(self.hand_over(event));
+                return Ok(self.deliver(event));
             }
             if let Some(error) = &self.state.failed {
                 return Err(error.clone());
             }
             let group = self.groups.recv().await;
-            self.received(group);
+            self.on_received(group);
         }
     }
 
     fn acknowledge(&mut self, upto: OpId) {
-        self.state.confirmable.acknowledge(upto);
+        self.state.confirm_tracker.acknowledge(upto);
         self.confirm();
         if let Some(in_binary) = &self.state.in_binary
             && self.state.text_from.take_if(|from| *from <= upto).is_some()
@@ -345,8 +343,8 @@ impl Stream for PostgresStream {
     }
 
     fn acknowledged(&self) -> OpId {
-        let told = OpId::end_of_term(self.positions.confirmed());
-        told.min(self.state.confirmable.acknowledged())
+        let confirmed = OpId::end_of_term(self.positions.confirmed());
+        confirmed.min(self.state.confirm_tracker.acknowledged())
     }
 
     fn identity(&self) -> Option<&str> {

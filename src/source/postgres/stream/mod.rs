@@ -1,5 +1,4 @@
-//! A running stream: `connection` reads the slot and tells the server what it may forget, `catch_up` reads what lies far behind,
-//! and `decoded` makes batches of what they bring. `citus` puts shards under their table's name.
+//! A running stream. `connection` reads the slot and confirms positions to the server, `catch_up` reads a large backlog, and `decoded` turns their frames into batches. `citus` maps shards to their distributed table.
 
 mod catch_up;
 pub mod citus;

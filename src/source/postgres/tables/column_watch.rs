@@ -15,7 +15,7 @@ pub struct ColumnWatch(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
-    /// By table OID, as of the last reading of the publication.
+    /// The columns by table OID, as of the last time the publication was read.
     tables: HashMap<u32, Columns>,
     altered_at: Option<Instant>,
 }
@@ -63,11 +63,11 @@ mod tests {
             id: 16384,
             namespace: "public".into(),
             name: "items".into(),
-            letter: b'd',
+            replident: b'd',
             identity: ReplicaIdentity::Key,
             unreadable: None,
             columns: vec![price],
-            later: Vec::new(),
+            later_columns: Vec::new(),
         }
     }
 

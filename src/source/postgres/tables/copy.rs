@@ -1,16 +1,16 @@
-//! Copies of the publication's tables, from a snapshot that a slot's creation left.
+//! Copies the publication's tables from a snapshot that creating a slot exported.
 
 use super::relation::{self, PublishedRelation, RelationColumn};
-use super::rights;
-use super::rules::{Renaming, TableRules};
+use super::privileges;
+use super::rules::{RenamingCatalog, TableRules};
 use crate::limits::COPY_PAGE_BYTES;
-use crate::postgres::copied::{cells, lines};
+use crate::postgres::copy_text::{cells, lines};
 use crate::postgres::{Failure, Sql, Target, literal, quote};
 use crate::problem::Kind;
-use crate::record::{Key, OpId, Row, Seen, TableSchema};
+use crate::record::{Key, OpId, Row, XidSnapshot, TableSchema};
 use crate::source::postgres::decoding::charset::{Charset, ENCODING_REMEDY, is_unencodable};
 use crate::source::postgres::decoding::long_values::is_too_long;
-use crate::source::postgres::decoding::tuple::{ROW_VALUE_BYTES_MAX, Shape};
+use crate::source::postgres::decoding::tuple::{ROW_VALUE_BYTES_MAX, TableLayout};
 use crate::source::{Catalog, CopyReader, SnapshotTable, SourceError, SourceSnapshot};
 use async_trait::async_trait;
 use bytes::BytesMut;
@@ -20,44 +20,40 @@ use std::sync::Arc;
 use tokio_postgres::CopyOutStream;
 use tokio_postgres::types::Type;
 
-/// What a slot's creation left: a transaction that sees exactly what had committed at its position. Readers take the
-/// same snapshot over, each in a session of its own.
+/// The snapshot from creating a slot: a transaction that sees exactly what had committed at the slot's position. Each reader imports it into its own session.
 pub struct PostgresSnapshot {
     target: Target,
     position: u64,
-    seen: Seen,
-    /// The snapshot's name, by which other sessions take it over while the holder's transaction lasts.
+    visible_xids: XidSnapshot,
+    /// The name by which other sessions import the snapshot while the exporting transaction is open.
     name: String,
     rules: Arc<TableRules>,
     published: Vec<PublishedRelation>,
     tables: Vec<SnapshotTable>,
-    _holder: Mutex<Sql>,
+    _exporter: Mutex<Sql>,
 }
 
 impl PostgresSnapshot {
-    /// From a session in a transaction that sees the snapshot.
-    ///
-    /// # Errors
-    /// What the server said.
+    /// Creates the snapshot from a session whose transaction has imported it.
     pub async fn new(
         target: Target,
-        mut holder: Sql,
+        mut exporter: Sql,
         publication: &str,
         rules: Arc<TableRules>,
         position: u64,
     ) -> Result<Self, SourceError> {
         let label = target.label();
-        let at = |failure: Failure| failure.at(&label);
-        let mut published = relation::published(&mut holder, publication).await.map_err(at)?;
-        relation::keep(&mut published, &rules)
+        let to_error = |failure: Failure| failure.to_source_error(&label);
+        let mut published = relation::published(&mut exporter, publication).await.map_err(to_error)?;
+        relation::retain_replicated(&mut published, &rules)
             .map_err(|clash| SourceError::Stop(label.problem(Kind::SourceError, clash)))?;
-        holder.text("SET idle_in_transaction_session_timeout = 0").await.map_err(at)?;
-        let name = holder.text("SELECT pg_catalog.pg_export_snapshot()").await.map_err(at)?.unwrap_or_default();
-        let seen = seen_now(&mut holder).await.map_err(at)?;
+        exporter.text("SET idle_in_transaction_session_timeout = 0").await.map_err(to_error)?;
+        let name = exporter.text("SELECT pg_catalog.pg_export_snapshot()").await.map_err(to_error)?.unwrap_or_default();
+        let visible_xids = current_snapshot(&mut exporter).await.map_err(to_error)?;
         let tables =
-            published.iter().map(|table| SnapshotTable { published: table.described(), estimate: table.estimate });
+            published.iter().map(|table| SnapshotTable { published: table.to_published_table(), estimate: table.estimate });
         let tables = tables.collect();
-        Ok(Self { target, position, seen, name, rules, published, tables, _holder: Mutex::new(holder) })
+        Ok(Self { target, position, visible_xids, name, rules, published, tables, _exporter: Mutex::new(exporter) })
     }
 }
 
@@ -67,8 +63,8 @@ impl SourceSnapshot for PostgresSnapshot {
         OpId::end_of_term(self.position)
     }
 
-    fn seen(&self) -> &Seen {
-        &self.seen
+    fn visible_xids(&self) -> &XidSnapshot {
+        &self.visible_xids
     }
 
     fn tables(&self) -> &[SnapshotTable] {
@@ -88,56 +84,55 @@ impl SourceSnapshot for PostgresSnapshot {
             "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET TRANSACTION SNAPSHOT {}",
             literal(&self.name)
         );
-        sql.text(&begin).await.map_err(|failure| failure.at(&label))?;
+        sql.text(&begin).await.map_err(|failure| failure.to_source_error(&label))?;
         if let Some(distributed) = &published.distributed {
             match distributed.misplaced_row(&mut sql).await {
                 Ok(None) => {}
                 Ok(Some(cause)) => return Err(SourceError::Stop(label.problem(Kind::SourceError, cause))),
-                Err(failure) => return Err(unread(&self.target, published, failure).await),
+                Err(failure) => return Err(read_error(&self.target, published, failure).await),
             }
         }
-        let catalog = Renaming { catalog, rules: Arc::clone(&self.rules) };
+        let catalog = RenamingCatalog { catalog, rules: Arc::clone(&self.rules) };
         Ok(Box::new(TableReader::begin(self.target.clone(), sql, published.clone(), &catalog).await?))
     }
 }
 
-/// Where a table was refused for want of rights: the statements that give them.
-async fn lacks_rights(target: &Target, table: &PublishedRelation, failure: &Failure) -> Option<SourceError> {
+/// If the failure is due to missing privileges, returns an error with the statements that grant them.
+async fn privilege_error(target: &Target, table: &PublishedRelation, failure: &Failure) -> Option<SourceError> {
     if failure.code != "42501" {
         return None;
     }
-    // The session's transaction has failed.
+    // Use a new session, because the original one's transaction has failed.
     let mut sql = target.session().await.ok()?;
-    let rights = rights::of(&mut sql, std::slice::from_ref(table)).await.ok()?.remove(&table.relation.id)?;
-    let (causes, grants): (Vec<_>, Vec<_>) = rights.missing(target, table).into_iter().unzip();
+    let privileges = privileges::load(&mut sql, std::slice::from_ref(table)).await.ok()?.remove(&table.relation.id)?;
+    let (causes, grants): (Vec<_>, Vec<_>) = privileges.missing(target, table).into_iter().unzip();
     let problem = target.label().problem(Kind::SourcePrivilege, causes.join("; ")).with_sql(grants.join("\n"));
-    (!causes.is_empty()).then(|| SourceError::Stop(problem.of_table(&table.name)))
+    (!causes.is_empty()).then(|| SourceError::Stop(problem.with_table(&table.name)))
 }
 
-/// Why a table cannot be read.
-async fn unread(target: &Target, table: &PublishedRelation, failure: Failure) -> SourceError {
+/// Converts a failure to read a table.
+async fn read_error(target: &Target, table: &PublishedRelation, failure: Failure) -> SourceError {
     let (label, name) = (target.label(), table.relation.quoted());
-    // No such table, schema or column: the publication is looked at again, and says what there is by now.
+    // Undefined table, schema or column: the retry reads the publication again and finds its current tables.
     if matches!(&*failure.code, "42P01" | "3F000" | "42703") {
         let cause = "was altered, renamed or dropped before its copy began";
         return SourceError::Retry(
             label.problem(Kind::SourceUnavailable, format!("table {name} {cause}: {}", failure.message)),
         );
     }
-    if let Some(error) = lacks_rights(target, table, &failure).await {
+    if let Some(error) = privilege_error(target, table, &failure).await {
         return error;
     }
-    match failure.at(&label) {
+    match failure.to_source_error(&label) {
         SourceError::Stop(problem) => {
             let message = format!("table {name} cannot be copied: {}", problem.message);
-            SourceError::Stop(problem.with_message(message).of_table(&table.name))
+            SourceError::Stop(problem.with_message(message).with_table(&table.name))
         }
-        passing => passing,
+        transient => transient,
     }
 }
 
-/// Whether a table has generated columns, and the `search_path` under which the functions in its indexes, constraints and
-/// statistics are likely to find what they name: their own schemas, then the role's default. NULL without such functions.
+/// Returns whether a table has generated columns, and a `search_path` under which the functions in its indexes, constraints and statistics are likely to resolve their names: their own schemas, then the role's default. The path is NULL without such functions.
 const PLANNING: &str = "
     WITH RECURSIVE tree(part) AS (
         SELECT pg_catalog.unnest($1::oid[])
@@ -150,12 +145,10 @@ const PLANNING: &str = "
             JOIN pg_catalog.pg_depend u ON (u.classid, u.objid) = (o.classid, o.objid) AND u.refclassid = 'pg_catalog.pg_proc'::regclass
             JOIN pg_catalog.pg_proc f ON f.oid = u.refobjid AND f.provolatile = 'i')";
 
-/// What follows COPY for a table's rows at this server.
+/// Returns the source clause of the COPY for a table's rows on this server.
 ///
-/// A query makes the planner inline the functions in the table's indexes, whose bodies may name things without a schema.
-/// So a whole table is read without a query. A query is planned under a `search_path` that such functions work with, and
-/// returns to the session's own before it writes a value.
-async fn copied_rows(sql: &mut Sql, table: &PublishedRelation) -> Result<String, Failure> {
+/// A query makes the planner inline the functions in the table's indexes, whose bodies may use unqualified names. So a complete table is read without a query. If a query is needed, it is planned under a `search_path` that suits such functions, and restores the session's own before it outputs any value.
+async fn copy_source(sql: &mut Sql, table: &PublishedRelation) -> Result<String, Failure> {
     let stored_in = table.stored_in();
     let oids: Vec<u32> = stored_in.iter().map(|(oid, _)| *oid).collect();
     let names: Vec<&str> = table.relation.columns.iter().map(|column| &*column.name).collect();
@@ -173,10 +166,10 @@ async fn copied_rows(sql: &mut Sql, table: &PublishedRelation) -> Result<String,
     Ok(format!("(SELECT * FROM ({}) AS t WHERE ({}) IS NOT NULL)", select(table), set(own_path)))
 }
 
-/// The query for a table's rows at this server.
+/// Returns the query for a table's rows on this server.
 fn select(table: &PublishedRelation) -> String {
     let columns = table.relation.columns.iter().map(|column| quote(&column.name)).collect::<Vec<_>>().join(", ");
-    // ONLY: a table that inherits is published by itself.
+    // ONLY, because an inheriting table is published separately.
     let only = if table.partitioned { "" } else { "ONLY " };
     let filter = table.filter.as_ref().map(|filter| format!(" WHERE {filter}")).unwrap_or_default();
     let select = |(_, name): &(u32, String)| format!("SELECT {columns} FROM {only}{name}{filter}");
@@ -184,26 +177,23 @@ fn select(table: &PublishedRelation) -> String {
     if selects.is_empty() { "SELECT WHERE false".to_owned() } else { selects.join(" UNION ALL ") }
 }
 
-/// The transactions that a session sees.
-///
-/// # Errors
-/// What the server said.
-pub async fn seen_now(sql: &mut Sql) -> Result<Seen, Failure> {
-    let numbers = sql.text("SELECT pg_catalog.pg_current_snapshot()").await?.unwrap_or_default();
-    let nothing = || Failure::lost(format!("the server describes its snapshot as {numbers:?}, which says nothing"));
-    seen(&numbers).ok_or_else(nothing)
+/// Returns the transactions that are visible to a session.
+pub async fn current_snapshot(sql: &mut Sql) -> Result<XidSnapshot, Failure> {
+    let snapshot = sql.text("SELECT pg_catalog.pg_current_snapshot()").await?.unwrap_or_default();
+    let invalid = || Failure::connection(format!("the server describes its snapshot as {snapshot:?}, which says nothing"));
+    parse_snapshot(&snapshot).ok_or_else(invalid)
 }
 
-/// What a snapshot sees, from the server's words: `first running:next:running,running,…`, in numbers that do not go round.
-fn seen(numbers: &str) -> Option<Seen> {
-    // The stream says the lower half of each.
+/// Parses a `pg_snapshot`: `xmin:xmax:running,running,…`, with 64-bit XIDs.
+fn parse_snapshot(snapshot: &str) -> Option<XidSnapshot> {
+    // The stream carries only the lower 32 bits of each XID.
     let number = |text: &str| text.parse::<u64>().ok().map(|number| number as u32);
-    let mut parts = numbers.split(':');
+    let mut parts = snapshot.split(':');
     let (ended_below, begun_below) = (number(parts.next()?)?, number(parts.next()?)?);
     let running = parts.next()?.split(',').filter(|number| !number.is_empty());
     let mut running: Vec<u32> = running.map(number).collect::<Option<_>>()?;
     running.sort_unstable();
-    Some(Seen { ended_below, begun_below, running })
+    Some(XidSnapshot { xmin: ended_below, xmax: begun_below, running })
 }
 
 /// A table that is being read, in one statement.
@@ -211,23 +201,20 @@ pub struct TableReader {
     target: Target,
     sql: Sql,
     table: PublishedRelation,
-    shape: Shape,
-    /// `None` once the last row came.
+    layout: TableLayout,
+    /// `None` after the last row.
     rows: Option<Pin<Box<CopyOutStream>>>,
-    /// The beginning of a line whose end has not come.
+    /// The start of an incomplete line.
     partial: BytesMut,
     count: u64,
-    /// How many rows the last page had: about as many as the next.
+    /// The row count of the last page, as an estimate for the next.
     page_rows: usize,
-    /// Texts come as they are stored.
+    /// Set if text arrives in the database's encoding.
     charset: Option<Charset>,
 }
 
 impl TableReader {
-    /// Begins the statement: what it reads is what the session's transaction sees now.
-    ///
-    /// # Errors
-    /// What the server or the catalog said.
+    /// Starts the statement, which reads what the session's transaction currently sees.
     pub async fn begin(
         target: Target,
         mut sql: Sql,
@@ -238,21 +225,21 @@ impl TableReader {
         if let Some(cause) = table.distributed.as_ref().and_then(|table| table.missing_shard()) {
             return Err(SourceError::Stop(label.problem(Kind::SourceError, cause)));
         }
-        // A policy would leave rows out without a word; so the server refuses.
-        sql.text("SET row_security = off").await.map_err(|failure| failure.at(&label))?;
-        let shape = table.relation.clone().shape(&mut sql, &label, catalog, None).await?;
-        let charset = Charset::of(&target, &mut sql).await?;
+        // A policy would silently omit rows. With this setting, the server raises an error instead.
+        sql.text("SET row_security = off").await.map_err(|failure| failure.to_source_error(&label))?;
+        let layout = table.relation.clone().layout(&mut sql, &label, catalog, None).await?;
+        let charset = Charset::load(&target, &mut sql).await?;
         let raw = if charset.is_some() { " (ENCODING 'SQL_ASCII')" } else { "" };
-        let source = copied_rows(&mut sql, &table).await.map_err(|failure| failure.at(&label))?;
+        let source = copy_source(&mut sql, &table).await.map_err(|failure| failure.to_source_error(&label))?;
         let rows = match sql.copy_out(&format!("COPY {source} TO STDOUT{raw}")).await {
             Ok(rows) => rows,
-            Err(failure) => return Err(unread(&target, &table, failure).await),
+            Err(failure) => return Err(read_error(&target, &table, failure).await),
         };
         Ok(Self {
             target,
             sql,
             table,
-            shape,
+            layout,
             rows: Some(rows),
             partial: BytesMut::new(),
             count: 0,
@@ -261,8 +248,8 @@ impl TableReader {
         })
     }
 
-    /// Which row the server could not write as text, as far as lengths tell.
-    async fn names_long_value(&mut self, failure: &Failure) -> SourceError {
+    /// Returns the error for a value that is too long for the text format. It names the row, if value lengths reveal it.
+    async fn long_value_error(&mut self, failure: &Failure) -> SourceError {
         let (label, relation) = (self.target.label(), &self.table.relation);
         let key: Vec<String> = relation.columns.iter().filter(|c| c.key).map(|c| quote(&c.name)).collect();
         let bytes = |column: &&RelationColumn| column.type_id == Type::BYTEA.oid();
@@ -286,10 +273,10 @@ impl TableReader {
             failure.message)))
     }
 
-    /// What becomes of a text that the server cannot say in UTF-8: the next attempt reads texts as they are stored.
-    fn reads_raw(&self, failure: &Failure) -> SourceError {
+    /// Handles text that the server cannot convert to UTF-8: the next attempt reads text unconverted.
+    fn on_unencodable(&self, failure: &Failure) -> SourceError {
         let (label, table) = (self.target.label(), self.table.relation.quoted());
-        if self.target.read_raw() {
+        if self.target.enable_raw_text() {
             return SourceError::Retry(label.problem(
                 Kind::SourceUnavailable,
                 format!("table {table} is read as it is stored: {}", failure.message),
@@ -301,21 +288,19 @@ impl TableReader {
         ))
     }
 
-    /// Whether what was read is what the snapshot saw. Nobody holds a lock on a table before it is its turn. One that was
-    /// written anew meanwhile (`ALTER TABLE … TYPE`, TRUNCATE) has no rows for an earlier snapshot, without an error; and
-    /// another may have its name.
-    async fn check_whole(&mut self) -> Result<(), SourceError> {
+    /// Checks that the rows read are those of the snapshot. A table is not locked until its copy starts. If it was rewritten before then (`ALTER TABLE … TYPE`, TRUNCATE), it silently appears empty to an earlier snapshot. Another table may also have taken its name.
+    async fn check_complete(&mut self) -> Result<(), SourceError> {
         // The query sees the catalog as of the snapshot; the functions see it as it is.
-        let question = "SELECT pg_catalog.to_regclass($2)::oid IS DISTINCT FROM $1 OR $3 AND EXISTS (
+        let query = "SELECT pg_catalog.to_regclass($2)::oid IS DISTINCT FROM $1 OR $3 AND EXISTS (
                 SELECT FROM pg_catalog.pg_class c
                 WHERE c.relkind = 'r' AND c.relfilenode <> pg_catalog.pg_relation_filenode(c.oid)
                     AND (c.oid = $1 OR c.oid IN (SELECT relid FROM pg_catalog.pg_partition_tree($1::oid::regclass))))";
         let label = self.target.label();
-        // VACUUM FULL keeps the rows for every snapshot: who has seen one has seen all, unless another partition or shard had it.
+        // VACUUM FULL preserves the rows for every snapshot. So if any row was read, all were, unless it came from another partition or shard.
         let may_be_empty = self.table.partitioned || self.table.distributed.is_some() || self.count == 0;
         for (id, name) in self.table.stored_in() {
-            let answer = self.sql.query(question, &[&id, &name, &may_be_empty]).await;
-            if answer.map_err(|failure| failure.at(&label))?.first().is_some_and(|row| row.get(0)) {
+            let result = self.sql.query(query, &[&id, &name, &may_be_empty]).await;
+            if result.map_err(|failure| failure.to_source_error(&label))?.first().is_some_and(|row| row.get(0)) {
                 let cause = "was rewritten or replaced before its copy began";
                 return Err(SourceError::Retry(
                     label.problem(Kind::SourceUnavailable, format!("table {name} {cause}: a new snapshot is taken")),
@@ -333,45 +318,45 @@ impl CopyReader for TableReader {
     }
 
     fn schema(&self) -> &TableSchema {
-        &self.shape.schema
+        &self.layout.schema
     }
 
     async fn next(&mut self) -> Result<Option<(Vec<(Key, Row)>, usize)>, SourceError> {
         let label = self.target.label();
         let (mut page, mut bytes) = (Vec::with_capacity(self.page_rows), 0);
         while let Some(rows) = self.rows.as_mut().filter(|_| bytes < COPY_PAGE_BYTES || page.is_empty()) {
-            let piece = match self.sql.next_copied(rows).await {
-                Err(failure) if is_too_long(&failure) => return Err(self.names_long_value(&failure).await),
-                Err(failure) if is_unencodable(&failure) => return Err(self.reads_raw(&failure)),
-                piece => piece.map_err(|failure| failure.at(&label))?,
+            let fragment = match self.sql.next_copy_data(rows).await {
+                Err(failure) if is_too_long(&failure) => return Err(self.long_value_error(&failure).await),
+                Err(failure) if is_unencodable(&failure) => return Err(self.on_unencodable(&failure)),
+                fragment => fragment.map_err(|failure| failure.to_source_error(&label))?,
             };
-            let Some(piece) = piece else {
+            let Some(fragment) = fragment else {
                 self.rows = None;
-                self.check_whole().await?;
+                self.check_complete().await?;
                 break;
             };
-            bytes += piece.len();
-            for line in lines(&mut self.partial, piece) {
+            bytes += fragment.len();
+            for line in lines(&mut self.partial, fragment) {
                 let line = match &self.charset {
-                    Some(charset) => charset.text(line),
+                    Some(charset) => charset.convert_text(line),
                     None => line,
                 };
                 let number = self.count;
-                // A table without columns has empty lines, as one empty text has.
-                let none = self.shape.schema.columns.is_empty();
-                let row = if none { Ok(Vec::new()) } else { cells(&line, self.shape.schema.columns.len()) };
+                // A table without columns yields empty lines, just like a single empty string.
+                let has_no_columns = self.layout.schema.columns.is_empty();
+                let row = if has_no_columns { Ok(Vec::new()) } else { cells(&line, self.layout.schema.columns.len()) };
                 let copied = |cells| {
-                    self.shape
-                        .copied(cells, self.target.name(), number)
+                    self.layout
+                        .copied_row(cells, self.target.name(), number)
                         .map_err(|unreadable| unreadable.cause.to_string())
                 };
                 let row = row.and_then(copied);
-                let damage = |e| {
+                let to_error = |e| {
                     SourceError::Stop(
-                        label.problem(Kind::SourceError, format!("copying {}: {e}", self.shape.schema.name)),
+                        label.problem(Kind::SourceError, format!("copying {}: {e}", self.layout.schema.name)),
                     )
                 };
-                page.push(row.map_err(damage)?);
+                page.push(row.map_err(to_error)?);
                 self.count += 1;
             }
         }
@@ -385,12 +370,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn snapshots_say_what_they_see() {
-        let some = Seen { ended_below: 753, begun_below: 760, running: vec![753, 755] };
-        assert_eq!(seen("753:760:753,755"), Some(some));
-        let round = Seen { ended_below: u32::MAX, begun_below: 1, running: vec![0, u32::MAX] };
-        assert_eq!(seen("8589934591:8589934593:8589934591,8589934592"), Some(round));
-        assert_eq!(seen("9:9:"), Some(Seen { ended_below: 9, begun_below: 9, running: vec![] }));
-        assert_eq!((seen(""), seen("9:9"), seen("9:x:")), (None, None, None));
+    fn snapshots_are_parsed() {
+        let some = XidSnapshot { xmin: 753, xmax: 760, running: vec![753, 755] };
+        assert_eq!(parse_snapshot("753:760:753,755"), Some(some));
+        let round = XidSnapshot { xmin: u32::MAX, xmax: 1, running: vec![0, u32::MAX] };
+        assert_eq!(parse_snapshot("8589934591:8589934593:8589934591,8589934592"), Some(round));
+        assert_eq!(parse_snapshot("9:9:"), Some(XidSnapshot { xmin: 9, xmax: 9, running: vec![] }));
+        assert_eq!((parse_snapshot(""), parse_snapshot("9:9"), parse_snapshot("9:x:")), (None, None, None));
     }
 }

@@ -1,4 +1,4 @@
-//! The definitions of published tables, beyond what the stream says of them.
+//! Reads the definitions of published tables, in more detail than the stream provides.
 
 use super::relation::{PublishedRelation, type_names};
 use super::rules::TableRules;
@@ -6,7 +6,7 @@ use crate::postgres::definition::{ColumnDefinition, Partition, TableDefinition};
 use crate::postgres::{Failure, Sql, column_types};
 use std::collections::HashMap;
 
-/// Without its table, `pg_get_expr` takes no lock.
+/// `pg_get_expr` takes no lock if it is not given the table.
 const PARTITIONS: &str = "
     SELECT c.oid, n.nspname::text, p.relname::text, pg_catalog.pg_get_expr(c.relpartbound, 0)
     FROM pg_catalog.pg_class c JOIN pg_catalog.pg_inherits i ON i.inhrelid = c.oid
@@ -18,8 +18,7 @@ const UNLOGGED_PARTITIONS: &str = "
     FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace, pg_catalog.pg_partition_ancestors(c.oid) a
     WHERE c.relispartition AND c.relkind = 'r' AND c.relpersistence = 'u' ORDER BY 2";
 
-/// For each of these types, the statements that create it and the types that it is made of, those first. A part may
-/// exist already, and is skipped then.
+/// For each of these types, the statements that create it, preceded by those for its component types. A component that already exists is skipped.
 const CREATE_TYPES: &str = "
     WITH RECURSIVE below(top, type, depth) AS (
         SELECT oid, oid, 0 FROM pg_catalog.pg_type WHERE oid = ANY ($1) AND oid >= 16384
@@ -53,9 +52,8 @@ const CREATE_TYPES: &str = "
                 END || ';') created (statement)
     WHERE t.typcategory <> 'A' OR t.typtype = 'd' GROUP BY top";
 
-/// # Errors
-/// The server's error.
-pub async fn of(
+/// Reads the definitions of these tables.
+pub async fn load(
     sql: &mut Sql,
     tables: &[PublishedRelation],
     rules: &TableRules,
@@ -66,7 +64,7 @@ pub async fn of(
     types.sort_unstable();
     types.dedup();
     let names = type_names(sql, &types).await?;
-    let exact = column_types::of_tables(sql, &oids).await?;
+    let exact = column_types::read_column_types(sql, &oids).await?;
     let create: HashMap<u32, Option<String>> =
         sql.query(CREATE_TYPES, &[&types]).await?.iter().map(|row| (row.get(0), row.get(1))).collect();
     let mut partitions = HashMap::new();
@@ -81,7 +79,7 @@ pub async fn of(
     }
     let define = |PublishedRelation { name, relation, .. }: &PublishedRelation| {
         let columns = relation.columns.iter().map(|column| ColumnDefinition {
-            column: column.logged(&names),
+            column: column.to_column(&names),
             exact: exact.get(&relation.id).and_then(|table| table.get(&column.name)).cloned().unwrap_or_default(),
             create_type: create.get(&column.type_id).cloned().flatten(),
         });

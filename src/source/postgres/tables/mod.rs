@@ -1,13 +1,11 @@
-//! Published tables: which are replicated and under which names (`rules`), how the server describes them (`relation`, looked
-//! at again and again by `publication_watch`), what tells their rows apart (`row_identity`), who may read them
-//! (`rights`), which are shards of Citus (`shards`), and copies of them (`copy`).
+//! Published tables: which are replicated and under which names (`rules`), how the server describes them (`relation`, polled by `publication_watch`), how their rows are identified (`row_identity`), who may read them (`privileges`), which are Citus shards (`shards`), and copying them (`copy`).
 
 pub mod column_watch;
 pub mod copy;
 pub mod definitions;
 pub mod publication_watch;
 pub mod relation;
-pub mod rights;
+pub mod privileges;
 mod row_identity;
 pub mod rules;
 pub mod shards;

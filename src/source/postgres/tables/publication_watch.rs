@@ -1,6 +1,4 @@
-//! Reading a publication again and again. Describing its tables queries much of the catalog, which takes a server with
-//! thousands of tables a quarter of a second. So a query that takes a tenth of that asks first whether the catalog has
-//! changed, and not even that is run if the server has written no WAL since.
+//! Polls a publication. Describing its tables queries much of the catalog, which takes a quarter of a second with thousands of tables. So a query that takes a tenth of that time first checks whether the catalog has changed, and even that is skipped if the server has written no WAL since.
 
 use super::column_watch::ColumnWatch;
 use super::relation::{self, PublishedRelation};
@@ -25,92 +23,89 @@ pub struct Publication {
 
 /// Why there is no [`Publication`].
 #[derive(Clone)]
-pub enum Unusable {
+pub enum PublicationError {
     /// It does not exist, or was replaced while it was read.
     Missing,
-    /// Two tables would have one name at the replica.
+    /// Two tables would have the same name on the replica.
     NameClash(String),
 }
 
-/// The last answer, while the catalog stays the same.
+/// Caches the publication while the catalog is unchanged.
 #[derive(Default)]
 pub struct PublicationWatch {
-    last: Mutex<Option<LastAnswer>>,
+    last: Mutex<Option<CachedPublication>>,
     pub columns: ColumnWatch,
 }
 
-struct LastAnswer {
+struct CachedPublication {
     wal: Option<String>,
     catalog: Option<String>,
-    /// What the tables' values name, which stands in no catalog above.
+    /// The names of the objects that the tables' values may refer to, which `catalog` does not cover.
     names: BTreeSet<String>,
-    /// The transactions below this number may still write texts from before the catalog changed: once they are over, the tables'
-    /// scopes say so.
-    open: Option<u64>,
-    answer: Result<Publication, Unusable>,
+    /// Transactions before this XID may still write values in their text form from before the catalog change. Once they have ended, the tables' scopes record that.
+    open_below: Option<u64>,
+    result: Result<Publication, PublicationError>,
 }
 
-impl LastAnswer {
-    /// Whether a look would find the same.
+impl CachedPublication {
+    /// Whether reading the publication again would give the same result.
     async fn is_current(&self, sql: &mut Sql, catalog: Option<&str>) -> Result<bool, Failure> {
         if self.catalog.as_deref() != catalog {
             return Ok(false);
         }
-        if let Some(open) = self.open {
+        if let Some(open_below) = self.open_below {
             let oldest = "SELECT pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot())::text";
             let oldest = sql.text(oldest).await?.and_then(|text| text.parse::<u64>().ok());
-            if oldest.is_none_or(|oldest| oldest >= open) {
+            if oldest.is_none_or(|oldest| oldest >= open_below) {
                 return Ok(false);
             }
         }
-        type_parts::stand(sql, &self.names).await
+        type_parts::are_current(sql, &self.names).await
     }
 }
 
 impl PublicationWatch {
-    /// # Errors
-    /// The server's error.
+    /// Returns the publication, from the cache if it is current.
     pub async fn read(
         &self,
         sql: &mut Sql,
         publication: &str,
         rules: &TableRules,
-    ) -> Result<Result<Publication, Unusable>, Failure> {
+    ) -> Result<Result<Publication, PublicationError>, Failure> {
         let mut last = self.last.lock().await;
-        // Before the tables: a change that comes meanwhile is found by the next call.
+        // Read before the tables, so that the next call detects a concurrent change.
         let wal = sql.text(WAL).await?;
         if let Some(found) = last.as_ref().filter(|found| found.wal == wal) {
-            return Ok(found.answer.clone());
+            return Ok(found.result.clone());
         }
-        let placements = shards::placements(sql).await?;
+        let placements = shards::placement_fingerprint(sql).await?;
         let catalog = sql.text(CATALOG).await?.map(|catalog| catalog + &placements);
         if let Some(found) = last.as_mut()
             && found.is_current(sql, catalog.as_deref()).await?
         {
             found.wal = wal;
-            return Ok(found.answer.clone());
+            return Ok(found.result.clone());
         }
         let has_changed = last.take().is_none_or(|found| found.catalog != catalog);
         let before = relation::publication_id(sql, publication).await?;
         let mut tables = relation::published(sql, publication).await?;
-        // A publication that is dropped, perhaps to be created anew, says nothing of its tables: had they all left it, readers would
-        // lose their rows.
+        // A dropped publication, which may be about to be recreated, says nothing about its tables. Treating them all as unpublished would remove their rows for readers.
         if before.is_none() || before != relation::publication_id(sql, publication).await? {
-            return Ok(Err(Unusable::Missing));
+            return Ok(Err(PublicationError::Missing));
         }
-        let parts = || tables.iter().flat_map(|table| Scope::read(&table.scope).types.split(','));
+        let parts = || tables.iter().flat_map(|table| Scope::parse(&table.scope).types.split(','));
         let names = parts().filter(|part| part.starts_with(NAMES)).map(str::to_owned).collect();
         let next = |part: &str| part.strip_prefix(NOW)?.split_once('.')?.1.parse().ok();
-        let open = parts().find_map(next).filter(|_| has_changed);
-        let answer = match relation::keep(&mut tables, rules) {
+        let open_below = parts().find_map(next).filter(|_| has_changed);
+        let result = match relation::retain_replicated(&mut tables, rules) {
             Ok(()) => Ok(Publication {
-                tables: tables.iter().map(PublishedRelation::described).collect(),
-                definitions: definitions::of(sql, &tables, rules).await?.into(),
+                tables: tables.iter().map(PublishedRelation::to_published_table).collect(),
+                definitions: definitions::load(sql, &tables, rules).await?.into(),
             }),
-            Err(clash) => Err(Unusable::NameClash(clash)),
+            Err(clash) => Err(PublicationError::NameClash(clash)),
         };
         self.columns.note_published(tables.iter().map(|table| &table.relation));
-        *last = Some(LastAnswer { wal, catalog, names, open, answer: answer.clone() });
-        Ok(answer)
+        *last = Some(CachedPublication { wal, catalog, names, open_below, result: result.clone() });
+        Ok(result)
     }
 }

@@ -1,15 +1,15 @@
-//! Published tables: what the server calls them and their columns, and the shape that the log gives them.
+//! Published tables: the server's description of them and their columns, and their layout in the transaction log.
 
 use super::row_identity::{RowIdentity, SentColumns, identify};
 use super::rules::TableRules;
-use super::shards::{CitusNode, DistributedTable, LocalTable, TableKind};
+use super::shards::{CitusNode, DistributedTable, NodeTable, TableKind};
 use super::traces;
 use super::type_parts::TypeParts;
-use crate::coordinator::{PublishedColumn, PublishedTable, Scope, Spoken};
+use crate::coordinator::{PublishedColumn, PublishedTable, Scope, RelationInfo};
 use crate::postgres::{Failure, Sql, quote};
 use crate::problem::{Problem, Server};
 use crate::record::{Column, table_name};
-use crate::source::postgres::decoding::tuple::{ReplicaIdentity, Shape};
+use crate::source::postgres::decoding::tuple::{ReplicaIdentity, TableLayout};
 use crate::source::{Catalog, SourceError};
 use pg_walstream::protocol::LogicalReplicationMessage as Message;
 use std::collections::HashMap;
@@ -19,24 +19,23 @@ use tokio_postgres::types::Type;
 /// A column as the server describes it.
 #[derive(Clone)]
 pub struct RelationColumn {
-    /// Its number in its table; zero where only a RELATION message describes it, which does not say.
+    /// The column's `attnum`, or zero if it is known only from a RELATION message, which omits it.
     pub number: i16,
-    /// Rows from before it was added may have a value in it, be it from a default that was dropped since (an identity is NOT NULL,
-    /// too); not said by a RELATION message either.
+    /// Whether rows that predate the column may have a value in it, possibly from a default that was since dropped (an identity column is also NOT NULL). A RELATION message omits this too.
     pub filled: bool,
     pub name: String,
-    /// The number of its type.
+    /// The OID of its type.
     pub type_id: u32,
-    /// The precision or length of its type; -1 where there is none.
+    /// The precision or length of its type, or -1 if there is none.
     pub modifier: i32,
     /// Whether it is part of what identifies a row.
     pub key: bool,
 }
 
 impl RelationColumn {
-    /// As the transaction log describes it; `names` are those of [`type_names`].
-    pub(super) fn logged(&self, names: &HashMap<u32, String>) -> Column {
-        // A type that was dropped since is text like every other.
+    /// Returns the column as the transaction log describes it. `names` is the result of [`type_names`].
+    pub(super) fn to_column(&self, names: &HashMap<u32, String>) -> Column {
+        // A type that has since been dropped is treated as text.
         let type_name = names.get(&self.type_id).cloned().unwrap_or_else(|| "text".into());
         Column { name: self.name.clone(), type_name, key: self.key }
     }
@@ -45,23 +44,23 @@ impl RelationColumn {
 /// A table as the server describes it.
 #[derive(Clone)]
 pub struct Relation {
-    /// Its number on the server.
+    /// The table's OID.
     pub id: u32,
     pub namespace: String,
     pub name: String,
-    /// PostgreSQL's letter of its replica identity: `d`, `i`, `f` or `n`.
-    pub letter: u8,
+    /// The table's `relreplident`: `d`, `i`, `f` or `n`.
+    pub replident: u8,
     /// What updates and deletes carry of the old row.
     pub identity: ReplicaIdentity,
     /// See [`RowIdentity::unreadable`].
     pub unreadable: Option<Problem>,
     pub columns: Vec<RelationColumn>,
-    /// Columns that a RELATION message does not have yet: the stream is behind.
-    pub later: Vec<RelationColumn>,
+    /// Columns that the RELATION message does not have yet, because the stream is lagging.
+    pub later_columns: Vec<RelationColumn>,
 }
 
 impl Relation {
-    /// From a RELATION message; `None` for any other.
+    /// Converts a RELATION message. Returns `None` for any other message.
     #[must_use]
     pub fn from_message(message: &Message) -> Option<Self> {
         let Message::Relation { relation_id, namespace, relation_name, replica_identity, columns } = message else {
@@ -75,45 +74,40 @@ impl Relation {
             modifier: column.type_modifier,
             key: column.is_key(),
         };
-        // The empty text stands for pg_catalog.
+        // An empty namespace means pg_catalog.
         let namespace = if namespace.is_empty() { "pg_catalog" } else { namespace };
         Some(Self {
             id: *relation_id,
             namespace: namespace.to_owned(),
             name: relation_name.to_string(),
-            letter: *replica_identity,
+            replident: *replica_identity,
             identity: ReplicaIdentity::Key,
             unreadable: None,
             columns: columns.iter().map(described).collect(),
-            later: Vec::new(),
+            later_columns: Vec::new(),
         })
     }
 
-    /// Makes its distributed table of a shard.
-    pub fn stand_for(&mut self, shell: &LocalTable) {
-        LocalTable { id: self.id, namespace: self.namespace, name: self.name } = shell.clone();
-        // A shard that is moved gets its rows before its key.
-        if self.letter == b'd' && self.columns.iter().all(|column| !column.key) {
-            self.letter = b'n';
+    /// Replaces a shard's OID and name with those of its distributed table.
+    pub fn map_to_shell(&mut self, shell: &NodeTable) {
+        NodeTable { id: self.id, namespace: self.namespace, name: self.name } = shell.clone();
+        // A shard that is being moved gets its rows before its key.
+        if self.replident == b'd' && self.columns.iter().all(|column| !column.key) {
+            self.replident = b'n';
         }
     }
 
-    /// Asks what tells its rows apart: a RELATION message says only what the server calls the key. Of a table whose rows are found
-    /// by all that they hold, it also asks which columns may be filled, and which are to come: none where the publication lists its
-    /// columns. A table that was dropped since stays as it is.
-    ///
-    /// # Errors
-    /// What the server said.
-    pub async fn ask_for_key(&mut self, sql: &mut Sql, publication: &str) -> Result<(), Failure> {
+    /// Reads the table's row identity from the catalog, because a RELATION message only reports the server's notion of the key. If rows are matched by all columns, also reads which columns may be filled and which were added later (none if the publication has a column list). A table that has since been dropped is left unchanged.
+    pub async fn load_key(&mut self, sql: &mut Sql, publication: &str) -> Result<(), Failure> {
         let sent = self.columns.iter().map(|column| column.name.as_str()).collect();
         let identified = identify(sql, &[SentColumns { table: self.id, sent }]).await?.remove(&self.id);
         let Some(identified) = identified else { return Ok(()) };
-        let flagged = |column: &RelationColumn| column.key == identified.own.contains(&column.name);
-        // The stream may be behind a table whose key was changed since: then its own flags count.
-        if matches!(self.letter, b'f' | b'n') || self.columns.iter().all(flagged) {
-            self.identified(identified);
+        let flagged = |column: &RelationColumn| column.key == identified.declared.contains(&column.name);
+        // The table's key may have changed since this point in the stream. In that case the message's own flags apply.
+        if matches!(self.replident, b'f' | b'n') || self.columns.iter().all(flagged) {
+            self.set_row_identity(identified);
         }
-        if !self.is_found_by_content() {
+        if !self.is_matched_by_content() {
             return Ok(());
         }
         let rows = sql
@@ -144,21 +138,21 @@ impl Relation {
             modifier: row.get(5),
             key: false,
         });
-        self.later = later.collect();
+        self.later_columns = later.collect();
         Ok(())
     }
 
-    fn identified(&mut self, RowIdentity { key, identity, unreadable, .. }: RowIdentity) {
+    fn set_row_identity(&mut self, RowIdentity { key, identity, unreadable, .. }: RowIdentity) {
         self.columns.iter_mut().for_each(|column| column.key = key.contains(&column.name));
         (self.identity, self.unreadable) = (identity, unreadable);
     }
 
-    /// Whether its rows have no key, and are found by all that they hold.
-    fn is_found_by_content(&self) -> bool {
+    /// Whether its rows have no key, and are matched by all columns.
+    fn is_matched_by_content(&self) -> bool {
         self.identity == ReplicaIdentity::Full && !self.columns.iter().any(|column| column.key)
     }
 
-    fn described(columns: &[RelationColumn]) -> Vec<PublishedColumn> {
+    fn describe_columns(columns: &[RelationColumn]) -> Vec<PublishedColumn> {
         let column = |column: &RelationColumn| PublishedColumn {
             number: column.number,
             name: column.name.clone(),
@@ -168,79 +162,76 @@ impl Relation {
         columns.iter().map(column).collect()
     }
 
-    /// See [`Spoken::content`].
+    /// See [`RelationInfo::content`].
     fn content(&self) -> Vec<PublishedColumn> {
-        let all = || [Self::described(&self.columns), Self::described(&self.later)].concat();
-        if self.is_found_by_content() { all() } else { Vec::new() }
+        let all = || [Self::describe_columns(&self.columns), Self::describe_columns(&self.later_columns)].concat();
+        if self.is_matched_by_content() { all() } else { Vec::new() }
     }
 
-    /// The shape that the log gives it; `relation` is its number where changes of it are about to be sent.
-    ///
-    /// # Errors
-    /// What the server or the log said.
-    pub async fn shape(
+    /// Returns the table's layout in the transaction log. `relation` is its OID if changes of it are about to be sent.
+    pub async fn layout(
         self,
         sql: &mut Sql,
         server: &Server,
         catalog: &dyn Catalog,
         relation: Option<u32>,
-    ) -> Result<Shape, SourceError> {
+    ) -> Result<TableLayout, SourceError> {
         let types: Vec<u32> = self.columns.iter().map(|column| column.type_id).collect();
-        let names = type_names(sql, &types).await.map_err(|failure| failure.at(server))?;
-        let columns = self.columns.iter().map(|column| column.logged(&names)).collect();
-        let spoken = relation.map(|relation| Spoken { relation, content: self.content() });
-        let schema = catalog.table(&self.name(), columns, spoken).await?;
-        Ok(Shape { schema, identity: self.identity, unreadable: self.unreadable })
+        let names = type_names(sql, &types).await.map_err(|failure| failure.to_source_error(server))?;
+        let columns = self.columns.iter().map(|column| column.to_column(&names)).collect();
+        let relation_info = relation.map(|relation| RelationInfo { relation, content: self.content() });
+        let schema = catalog.table(&self.name(), columns, relation_info).await?;
+        Ok(TableLayout { schema, identity: self.identity, unreadable: self.unreadable })
     }
 
-    /// Its name as the log and people write it.
+    /// Returns the table's name as used in the transaction log and by users.
     #[must_use]
     pub fn name(&self) -> String {
         table_name(&self.namespace, &self.name)
     }
 
-    /// Its name as SQL takes it.
+    /// Returns the table's name, quoted for SQL.
     #[must_use]
     pub fn quoted(&self) -> String {
         format!("{}.{}", quote(&self.namespace), quote(&self.name))
     }
 }
 
-/// What the log calls these types, by number. Only types that somebody made are asked for.
+/// Returns the transaction log's names for these types, by OID. Only user-defined types are queried.
 pub(super) async fn type_names(sql: &mut Sql, types: &[u32]) -> Result<HashMap<u32, String>, Failure> {
     let mut names = HashMap::new();
-    let mut made = Vec::new();
+    let mut user_defined = Vec::new();
     for &oid in types {
         match Type::from_oid(oid) {
             Some(known) => drop(names.insert(oid, known.name().to_owned())),
-            None => made.push(oid),
+            None => user_defined.push(oid),
         }
     }
-    if made.is_empty() {
+    if user_defined.is_empty() {
         return Ok(names);
     }
-    // A domain's values look like those of the type below it.
-    let question = "WITH RECURSIVE based(oid, base) AS (
+    // A domain's values have the same format as its base type's.
+    let query = "WITH RECURSIVE based(oid, base) AS (
             SELECT oid, oid FROM pg_catalog.pg_type WHERE oid = ANY ($1)
             UNION ALL SELECT b.oid, t.typbasetype FROM based b JOIN pg_catalog.pg_type t ON t.oid = b.base
             WHERE t.typtype = 'd')
          SELECT b.oid, t.typname::text FROM based b JOIN pg_catalog.pg_type t ON t.oid = b.base WHERE t.typtype <> 'd'";
-    let rows = sql.query(question, &[&made]).await?;
+    let rows = sql.query(query, &[&user_defined]).await?;
     names.extend(rows.iter().map(|row| (row.get(0), row.get(1))));
     Ok(names)
 }
 
-/// A published table and what a copy of it takes.
+/// A published table, with the information needed to copy it.
 #[derive(Clone)]
 pub struct PublishedRelation {
-    /// Its name at the replica.
+    /// The table's name on the replica.
     pub name: String,
     pub relation: Relation,
-    /// Whether it is partitioned: then its rows are read with those of its partitions.
+    /// Whether it is partitioned, in which case its rows are read from its partitions.
     pub partitioned: bool,
-    /// About how many rows it has.
+    /// The estimated row count.
     pub estimate: Option<u64>,
-    /// The publication's WHERE, if it has one.
+    /// The publication's row filter, if it has one.
     pub filter: Option<String>,
     /// See [`PublishedTable::scope`].
     pub scope: String,
@@ -249,7 +240,7 @@ pub struct PublishedRelation {
 }
 
 impl PublishedRelation {
-    /// The tables that hold its rows at this server, by number and quoted name.
+    /// Returns the OID and quoted name of each table that stores its rows on this server.
     #[must_use]
     pub fn stored_in(&self) -> Vec<(u32, String)> {
         match &self.distributed {
@@ -258,20 +249,19 @@ impl PublishedRelation {
         }
     }
 
-    /// As the log keeps it.
+    /// Returns the table as the transaction log stores it.
     #[must_use]
-    pub fn described(&self) -> PublishedTable {
+    pub fn to_published_table(&self) -> PublishedTable {
         PublishedTable {
             name: self.name.clone(),
             relation: self.distributed.as_ref().map_or(self.relation.id, |table| table.identity),
-            columns: Relation::described(&self.relation.columns),
+            columns: Relation::describe_columns(&self.relation.columns),
             scope: self.scope.clone(),
         }
     }
 }
 
-/// What is the same for all of a table's columns is worked out once: this is asked every two seconds. And not with
-/// pg_partition_tree(), which locks every partition for as long as a copy's snapshot is held.
+/// Lists the published tables and their columns. Per-table values are computed once, because this runs every two seconds. It avoids pg_partition_tree(), which would lock every partition for as long as a copy's snapshot is held.
 const PUBLISHED: &str =
     "WITH t AS MATERIALIZED (
          SELECT c.oid, n.nspname, c.relname, c.relreplident, c.relkind, c.reltuples, p.rowfilter, p.attnames, r.prattrs,
@@ -309,10 +299,7 @@ const PUBLISHED: &str =
           AND (a.attgenerated = '' OR pg_catalog.current_setting('server_version_num')::int >= 180000)
      ORDER BY 2, 3, a.attnum";
 
-/// The tables of a publication, by name.
-///
-/// # Errors
-/// What the server said.
+/// Returns the tables of a publication, sorted by name.
 pub async fn published(sql: &mut Sql, publication: &str) -> Result<Vec<PublishedRelation>, Failure> {
     let rows = sql.query(PUBLISHED, &[&publication]).await?;
     let mut tables: Vec<PublishedRelation> = Vec::new();
@@ -329,7 +316,7 @@ pub async fn published(sql: &mut Sql, publication: &str) -> Result<Vec<Published
             let sent = sent.into_iter().flatten().collect::<Vec<_>>().join(", ");
             let text = |column: usize| row.get::<_, Option<&str>>(column).unwrap_or_default();
             let (publication, since, columns, file) = (text(12), text(13), text(14), text(15));
-            // What the types are made of is not known yet.
+            // The types' components are not known yet.
             let scope = Scope { publication, since, columns, types: "", file, sent: &sent }.to_string();
             tables.push(PublishedRelation {
                 name: format!("{namespace}.{name}"),
@@ -337,11 +324,11 @@ pub async fn published(sql: &mut Sql, publication: &str) -> Result<Vec<Published
                     id,
                     namespace,
                     name,
-                    letter: row.get::<_, i8>(3).cast_unsigned(),
+                    replident: row.get::<_, i8>(3).cast_unsigned(),
                     identity: ReplicaIdentity::Key,
                     unreadable: None,
                     columns: Vec::new(),
-                    later: Vec::new(),
+                    later_columns: Vec::new(),
                 },
                 partitioned: row.get(4),
                 // -1 means that the table was never analyzed.
@@ -363,34 +350,34 @@ pub async fn published(sql: &mut Sql, publication: &str) -> Result<Vec<Published
             });
         }
     }
-    if let Some(node) = CitusNode::ask(sql).await? {
+    if let Some(node) = CitusNode::load(sql).await? {
         gather_shards(&mut tables, &node);
     }
-    let asked = tables.iter().map(|PublishedRelation { relation, .. }| SentColumns {
+    let requests = tables.iter().map(|PublishedRelation { relation, .. }| SentColumns {
         table: relation.id,
         sent: relation.columns.iter().map(|column| column.name.as_str()).collect(),
     });
-    let mut identified = identify(sql, &asked.collect::<Vec<_>>()).await?;
+    let mut identified = identify(sql, &requests.collect::<Vec<_>>()).await?;
     for PublishedRelation { relation, .. } in &mut tables {
         if let Some(identified) = identified.remove(&relation.id) {
-            relation.identified(identified);
+            relation.set_row_identity(identified);
         }
     }
     let types_of =
         |table: &PublishedRelation| table.relation.columns.iter().map(|column| column.type_id).collect::<Vec<_>>();
-    let mut traces = traces::ask(sql, publication, &tables).await?;
-    let parts = TypeParts::ask(sql, tables.iter().flat_map(types_of)).await?;
+    let mut traces = traces::load(sql, publication, &tables).await?;
+    let parts = TypeParts::load(sql, tables.iter().flat_map(types_of)).await?;
     for table in &mut tables {
         let key = table.relation.columns.iter().filter(|column| column.key).map(|column| column.number);
-        let mut types = parts.of(types_of(table).into_iter(), key);
+        let mut types = parts.scope_text(types_of(table).into_iter(), key);
         types.extend(table.distributed.iter().map(|table| format!(",{}", table.distribution)));
         types.extend(traces.remove(&table.relation.id).filter(|_| table.distributed.is_none()));
-        table.scope = Scope { types: &types, ..Scope::read(&table.scope) }.to_string();
+        table.scope = Scope { types: &types, ..Scope::parse(&table.scope) }.to_string();
     }
     Ok(tables)
 }
 
-/// Leaves each distributed table in the place of its shards.
+/// Replaces shards with their distributed tables.
 fn gather_shards(tables: &mut Vec<PublishedRelation>, node: &CitusNode) {
     let estimates: HashMap<u32, Option<u64>> = tables.iter().map(|table| (table.relation.id, table.estimate)).collect();
     tables.retain_mut(|table| match node.kind(table.relation.id, &table.relation.namespace, &table.relation.name) {
@@ -404,20 +391,17 @@ fn gather_shards(tables: &mut Vec<PublishedRelation>, node: &CitusNode) {
     });
 }
 
-/// The number of a publication, which is another when it was dropped and created anew.
-///
-/// # Errors
-/// What the server said.
+/// Returns a publication's OID, which changes when it is dropped and recreated.
 pub async fn publication_id(sql: &mut Sql, publication: &str) -> Result<Option<u32>, Failure> {
     let rows = sql.query("SELECT oid FROM pg_catalog.pg_publication WHERE pubname = $1", &[&publication]).await?;
     Ok(rows.first().map(|row| row.get(0)))
 }
 
-/// Leaves the tables that are replicated, under their names at the replica.
+/// Retains only the replicated tables, and gives them their names on the replica.
 ///
 /// # Errors
-/// Two of them would have one name at the replica.
-pub fn keep(tables: &mut Vec<PublishedRelation>, rules: &TableRules) -> Result<(), String> {
+/// Two tables would have the same name on the replica.
+pub fn retain_replicated(tables: &mut Vec<PublishedRelation>, rules: &TableRules) -> Result<(), String> {
     let mut names: HashMap<String, String> = HashMap::new();
     let mut clash = None;
     tables.retain_mut(|table| {

@@ -1,10 +1,6 @@
-//! What identifies a row is what the server sends of it, not what its catalog calls the key.
+//! Determines what identifies a row. That depends on what the server sends, not on what its catalog calls the key.
 //!
-//! An update or delete carries what the table, or the partition that held the row, logs as its replica identity; of that, only
-//! columns that are published. Partitions have an identity of their own, and it is theirs that counts, whatever the server
-//! says of the table above them. So a table has a key where one of its unique indexes is sent whole, and is part of what every
-//! partition logs. Without one its rows are matched by all columns, where all of it is logged; else nothing tells which row
-//! an update means.
+//! An update or delete carries the published columns of the replica identity of the table, or of the partition that contained the row. Each partition has its own identity, which applies regardless of what the server reports for the parent. So a table has a key if all columns of one of its unique indexes are sent, and are logged by every partition. Without a key, rows are matched by all columns if full rows are logged. Otherwise an update's row cannot be identified.
 
 use crate::postgres::{Failure, Sql, quote};
 use crate::problem::{Kind, Problem};
@@ -14,22 +10,22 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 type Names = BTreeSet<String>;
 
 pub struct SentColumns<'a> {
-    /// Its number on the server.
+    /// The table's OID.
     pub table: u32,
     /// The columns that are sent.
     pub sent: BTreeSet<&'a str>,
 }
 
-/// What tells a table's rows apart.
+/// How a table's rows are identified.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RowIdentity {
-    /// The columns of its key; none where it has no key that is sent.
+    /// The key columns. Empty if the table has no key that is sent.
     pub key: Names,
     /// What an update or delete carries of the old row.
     pub identity: ReplicaIdentity,
-    /// The columns that the table's own identity has, sent or not.
-    pub own: Names,
-    /// Why updates and deletes cannot be followed although they come, and what mends that.
+    /// The columns of the table's own replica identity, whether or not they are sent.
+    pub declared: Names,
+    /// Why updates and deletes can arrive but cannot be replicated, and the remedy.
     pub unreadable: Option<Problem>,
 }
 
@@ -40,12 +36,12 @@ struct UniqueIndex {
     is_primary: bool,
 }
 
-/// What a table without partitions, or a partition, logs of old rows.
+/// What an unpartitioned table or a partition logs of old rows.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct LoggedIdentity {
-    /// PostgreSQL's letter: `d`, `i`, `f` or `n`.
-    letter: u8,
-    /// The columns of its identity; none where the server refuses updates and deletes, but for `f`.
+    /// The `relreplident`: `d`, `i`, `f` or `n`.
+    replident: u8,
+    /// The columns of its identity. If empty, the server rejects updates and deletes, except with `f`.
     columns: Names,
 }
 
@@ -53,57 +49,57 @@ struct LoggedIdentity {
 struct TableKeys {
     quoted: String,
     is_partitioned: bool,
-    letter: u8,
+    replident: u8,
     indexes: Vec<UniqueIndex>,
     parts: BTreeSet<LoggedIdentity>,
-    /// Partitions that do not log whole rows.
+    /// Partitions that do not log full rows.
     not_full: Vec<String>,
 }
 
 impl TableKeys {
-    /// The columns of its own identity.
-    fn own(&self) -> Names {
-        let is_own = |index: &&UniqueIndex| if self.letter == b'i' { index.is_identity } else { index.is_primary };
-        self.indexes.iter().find(is_own).map_or_else(Names::new, |index| index.columns.clone())
+    /// Returns the columns of the table's own replica identity.
+    fn declared_identity(&self) -> Names {
+        let is_declared = |index: &&UniqueIndex| if self.replident == b'i' { index.is_identity } else { index.is_primary };
+        self.indexes.iter().find(is_declared).map_or_else(Names::new, |index| index.columns.clone())
     }
 
     fn identify(&self, sent: &BTreeSet<&str>) -> RowIdentity {
-        let own = self.own();
+        let declared = self.declared_identity();
         let is_sent = |columns: &Names| columns.iter().all(|column| sent.contains(column.as_str()));
         let is_logged = |columns: &Names, part: &LoggedIdentity| {
-            part.letter == b'f' || part.columns.is_empty() || columns.is_subset(&part.columns)
+            part.replident == b'f' || part.columns.is_empty() || columns.is_subset(&part.columns)
         };
         let mut keys: Vec<&UniqueIndex> = self.indexes.iter().filter(|index| is_sent(&index.columns)).collect();
         if self.is_partitioned {
             keys.retain(|index| self.parts.iter().all(|part| is_logged(&index.columns, part)));
-            keys.sort_by_key(|index| (index.columns != own, !index.is_primary, index.columns.len()));
+            keys.sort_by_key(|index| (index.columns != declared, !index.is_primary, index.columns.len()));
         } else {
-            keys.retain(|index| index.columns == own);
+            keys.retain(|index| index.columns == declared);
         }
         if let Some(key) = keys.first() {
-            let identity = match self.letter {
-                // Of a partitioned table's old rows only the key is sure to be there.
+            let identity = match self.replident {
+                // Of a partitioned table's old rows, only the key is guaranteed to be sent.
                 _ if self.is_partitioned => ReplicaIdentity::Key,
                 b'f' => ReplicaIdentity::Full,
                 b'n' => ReplicaIdentity::Nothing,
                 _ => ReplicaIdentity::Key,
             };
-            return RowIdentity { key: key.columns.clone(), identity, own, unreadable: None };
+            return RowIdentity { key: key.columns.clone(), identity, declared, unreadable: None };
         }
-        let are_refused = |part: &LoggedIdentity| part.letter != b'f' && part.columns.is_empty();
+        let are_refused = |part: &LoggedIdentity| part.replident != b'f' && part.columns.is_empty();
         let identity = match self.parts.iter().find(|part| !are_refused(part)) {
-            Some(_) if self.parts.iter().all(|part| part.letter == b'f' || are_refused(part)) => ReplicaIdentity::Full,
-            None if self.letter == b'f' && !self.is_partitioned => ReplicaIdentity::Full,
+            Some(_) if self.parts.iter().all(|part| part.replident == b'f' || are_refused(part)) => ReplicaIdentity::Full,
+            None if self.replident == b'f' && !self.is_partitioned => ReplicaIdentity::Full,
             _ => ReplicaIdentity::Nothing,
         };
-        let comes = self.parts.iter().any(|part| !are_refused(part));
-        let unreadable = (identity == ReplicaIdentity::Nothing && comes).then(|| self.unreadable(&own, sent));
-        RowIdentity { key: Names::new(), identity, own, unreadable }
+        let has_updates = self.parts.iter().any(|part| !are_refused(part));
+        let unreadable = (identity == ReplicaIdentity::Nothing && has_updates).then(|| self.unreadable(&declared, sent));
+        RowIdentity { key: Names::new(), identity, declared, unreadable }
     }
 
-    fn unreadable(&self, own: &Names, sent: &BTreeSet<&str>) -> Problem {
+    fn unreadable(&self, declared: &Names, sent: &BTreeSet<&str>) -> Problem {
         let unsent: Vec<String> =
-            own.iter().filter(|name| !sent.contains(name.as_str())).map(|name| quote(name)).collect();
+            declared.iter().filter(|name| !sent.contains(name.as_str())).map(|name| quote(name)).collect();
         let cause = match &unsent[..] {
             [] => "its partitions do not all log one key of the whole table, nor whole rows".to_owned(),
             [one] => format!("column {one} of its key is not sent"),
@@ -117,12 +113,9 @@ impl TableKeys {
     }
 }
 
-/// Asks what tells the rows of these tables apart, as the catalog is now. A table that is gone is not among the answers.
-///
-/// # Errors
-/// What the server said.
-pub async fn identify(sql: &mut Sql, asked: &[SentColumns<'_>]) -> Result<HashMap<u32, RowIdentity>, Failure> {
-    let numbers: Vec<u32> = asked.iter().map(|asked| asked.table).collect();
+/// Reads the row identity of these tables from the current catalog. Dropped tables are omitted from the result.
+pub async fn identify(sql: &mut Sql, requests: &[SentColumns<'_>]) -> Result<HashMap<u32, RowIdentity>, Failure> {
+    let oids: Vec<u32> = requests.iter().map(|asked| asked.table).collect();
     let tables = "SELECT c.oid, pg_catalog.quote_ident(n.nspname) || '.' || pg_catalog.quote_ident(c.relname), c.relkind = 'p',
                 c.relreplident, i.indisreplident, i.indisprimary,
                 ARRAY(SELECT a.attname::text FROM pg_catalog.pg_attribute a
@@ -135,10 +128,10 @@ pub async fn identify(sql: &mut Sql, asked: &[SentColumns<'_>]) -> Result<HashMa
                   WHERE a.attrelid = c.oid AND NOT a.attnotnull AND a.attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1])))
          WHERE c.oid = ANY ($1)";
     let mut found: BTreeMap<u32, TableKeys> = BTreeMap::new();
-    for row in sql.query(tables, &[&numbers]).await? {
+    for row in sql.query(tables, &[&oids]).await? {
         let table = found.entry(row.get(0)).or_default();
         (table.quoted, table.is_partitioned) = (row.get(1), row.get(2));
-        table.letter = row.get::<_, i8>(3).cast_unsigned();
+        table.replident = row.get::<_, i8>(3).cast_unsigned();
         if let (Some(is_identity), Some(is_primary)) = (row.get(4), row.get(5)) {
             let columns: Vec<String> = row.get(6);
             table.indexes.push(UniqueIndex { columns: columns.into_iter().collect(), is_identity, is_primary });
@@ -146,18 +139,18 @@ pub async fn identify(sql: &mut Sql, asked: &[SentColumns<'_>]) -> Result<HashMa
     }
     let partitioned: Vec<u32> = found.iter().filter(|(_, table)| table.is_partitioned).map(|(oid, _)| *oid).collect();
     if !partitioned.is_empty() {
-        ask_partitions(sql, &partitioned, &mut found).await?;
+        load_partitions(sql, &partitioned, &mut found).await?;
     }
     for table in found.values_mut().filter(|table| !table.is_partitioned) {
-        let columns = if matches!(table.letter, b'd' | b'i') { table.own() } else { Names::new() };
-        table.parts.insert(LoggedIdentity { letter: table.letter, columns });
+        let columns = if matches!(table.replident, b'd' | b'i') { table.declared_identity() } else { Names::new() };
+        table.parts.insert(LoggedIdentity { replident: table.replident, columns });
     }
-    let answer = |asked: &SentColumns<'_>| Some((asked.table, found.get(&asked.table)?.identify(&asked.sent)));
-    Ok(asked.iter().filter_map(answer).collect())
+    let identity_of = |request: &SentColumns<'_>| Some((request.table, found.get(&request.table)?.identify(&request.sent)));
+    Ok(requests.iter().filter_map(identity_of).collect())
 }
 
-async fn ask_partitions(sql: &mut Sql, roots: &[u32], found: &mut BTreeMap<u32, TableKeys>) -> Result<(), Failure> {
-    // Most partitions are alike: each kind is said once, with the names of a few that do not log whole rows.
+async fn load_partitions(sql: &mut Sql, roots: &[u32], found: &mut BTreeMap<u32, TableKeys>) -> Result<(), Failure> {
+    // Most partitions are alike, so each distinct identity is returned once, with the names of its partitions unless they log full rows.
     let partitions = "WITH RECURSIVE tree(root, part) AS (
              SELECT root, root FROM pg_catalog.unnest($1::oid[]) root
              UNION ALL SELECT t.root, i.inhrelid FROM tree t JOIN pg_catalog.pg_inherits i ON i.inhparent = t.part),
@@ -176,8 +169,8 @@ async fn ask_partitions(sql: &mut Sql, roots: &[u32], found: &mut BTreeMap<u32, 
     for row in sql.query(partitions, &[&roots]).await? {
         let Some(table) = found.get_mut(&row.get::<_, u32>(0)) else { continue };
         let (columns, names): (Vec<String>, Vec<String>) = (row.get(2), row.get(3));
-        let letter = row.get::<_, i8>(1).cast_unsigned();
-        table.parts.insert(LoggedIdentity { letter, columns: columns.into_iter().collect() });
+        let replident = row.get::<_, i8>(1).cast_unsigned();
+        table.parts.insert(LoggedIdentity { replident, columns: columns.into_iter().collect() });
         table.not_full.extend(names);
     }
     Ok(())
@@ -191,25 +184,25 @@ mod tests {
         text.split_whitespace().map(str::to_owned).collect()
     }
 
-    /// A table with these unique indexes, the primary key first; `parts` are its partitions' identities, as `d id`.
-    fn table(letter: u8, indexes: &[&str], parts: &[&str]) -> TableKeys {
-        let index = |(place, columns): (usize, &&str)| UniqueIndex {
+    /// Builds a table with these unique indexes, the primary key first. `parts` are its partitions' identities, such as `d id`.
+    fn table(replident: u8, indexes: &[&str], parts: &[&str]) -> TableKeys {
+        let index = |(position, columns): (usize, &&str)| UniqueIndex {
             columns: names(columns),
-            is_identity: letter == b'i' && place == 1,
-            is_primary: place == 0 && !columns.is_empty(),
+            is_identity: replident == b'i' && position == 1,
+            is_primary: position == 0 && !columns.is_empty(),
         };
-        let part = |text: &&str| LoggedIdentity { letter: text.as_bytes()[0], columns: names(&text[1..]) };
+        let part = |text: &&str| LoggedIdentity { replident: text.as_bytes()[0], columns: names(&text[1..]) };
         let mut table = TableKeys {
             quoted: "t".into(),
             is_partitioned: !parts.is_empty(),
-            letter,
+            replident,
             indexes: indexes.iter().enumerate().map(index).filter(|index| !index.columns.is_empty()).collect(),
             parts: parts.iter().map(part).collect(),
             not_full: Vec::new(),
         };
         if parts.is_empty() {
-            let columns = if matches!(letter, b'd' | b'i') { table.own() } else { Names::new() };
-            table.parts.insert(LoggedIdentity { letter, columns });
+            let columns = if matches!(replident, b'd' | b'i') { table.declared_identity() } else { Names::new() };
+            table.parts.insert(LoggedIdentity { replident, columns });
         }
         table
     }
@@ -218,7 +211,7 @@ mod tests {
     fn a_key_counts_as_far_as_it_is_sent_and_logged() {
         use ReplicaIdentity::{Full, Key, Nothing};
         let all = "id ref v";
-        // letter, unique indexes, partitions, what is sent: the key, what old rows have, whether updates come unseen.
+        // relreplident, unique indexes, partitions, sent columns; expected key, identity, and whether updates are unreplicable.
         type Case<'a> = (u8, &'a [&'a str], &'a [&'a str], &'a str, &'a str, ReplicaIdentity, bool);
         let cases: [Case<'_>; 14] = [
             (b'd', &["id"], &[], all, "id", Key, false),
@@ -229,7 +222,7 @@ mod tests {
             // A column of the key is generated, or left out of the publication.
             (b'd', &["id ref"], &[], "id v", "", Nothing, true),
             (b'f', &["id ref"], &[], "id v", "", Full, false),
-            // Whole rows are asked for above, and not logged below.
+            // The parent has REPLICA IDENTITY FULL, but its partitions do not.
             (b'f', &["id"], &["d id"], all, "id", Key, false),
             (b'f', &[], &["d id"], all, "", Nothing, true),
             (b'f', &[], &["f", "f"], all, "", Full, false),
@@ -238,9 +231,9 @@ mod tests {
             (b'd', &["id", "ref"], &["i ref"], all, "ref", Key, false),
             (b'd', &["id"], &["d id", "i ref"], all, "", Nothing, true),
         ];
-        for (letter, indexes, parts, sent, key, identity, unreadable) in cases {
-            let found = table(letter, indexes, parts).identify(&sent.split_whitespace().collect());
-            let case = format!("{} {indexes:?} {parts:?} {sent}", char::from(letter));
+        for (replident, indexes, parts, sent, key, identity, unreadable) in cases {
+            let found = table(replident, indexes, parts).identify(&sent.split_whitespace().collect());
+            let case = format!("{} {indexes:?} {parts:?} {sent}", char::from(replident));
             assert_eq!(
                 (found.key, found.identity, found.unreadable.is_some()),
                 (names(key), identity, unreadable),

@@ -1,24 +1,24 @@
 //! Which published tables are replicated, and under which names.
 
-use crate::coordinator::Spoken;
+use crate::coordinator::RelationInfo;
 use crate::record::{Column, OpId, TableSchema, split_table_name, table_name};
 use crate::source::{Catalog, SourceError};
 use async_trait::async_trait;
 use std::fmt;
 use std::sync::Arc;
 
-/// `schema.table`, where a `*` in either part stands for anything.
+/// `schema.table`, where a `*` in either part matches anything.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Pattern {
     schema: PatternPart,
     table: PatternPart,
 }
 
-/// A name, or what stands before and after its `*`.
+/// An exact name, or the text before and after a `*`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum PatternPart {
     Exact(String),
-    Around(String, String),
+    Wildcard(String, String),
 }
 
 impl PatternPart {
@@ -27,49 +27,49 @@ impl PatternPart {
             _ if text.is_empty() => Err("has an empty part".into()),
             None => Ok(Self::Exact(text.to_owned())),
             Some((_, after)) if after.contains('*') => Err("has two `*` in one part".into()),
-            Some((before, after)) => Ok(Self::Around(before.to_owned(), after.to_owned())),
+            Some((before, after)) => Ok(Self::Wildcard(before.to_owned(), after.to_owned())),
         }
     }
 
-    /// What the `*` stands for, where the name fits.
-    fn fits<'a>(&self, name: &'a str) -> Option<&'a str> {
+    /// Returns the text that the `*` matched, if the name matches.
+    fn capture<'a>(&self, name: &'a str) -> Option<&'a str> {
         match self {
             Self::Exact(exact) => (exact == name).then_some(""),
-            Self::Around(before, after) => name.strip_prefix(before.as_str())?.strip_suffix(after.as_str()),
+            Self::Wildcard(before, after) => name.strip_prefix(before.as_str())?.strip_suffix(after.as_str()),
         }
     }
 
-    /// The name with this in the place of the `*`.
-    fn with(&self, star: &str) -> String {
+    /// Returns the name with `star` substituted for the `*`.
+    fn substitute(&self, star: &str) -> String {
         match self {
             Self::Exact(exact) => exact.clone(),
-            Self::Around(before, after) => format!("{before}{star}{after}"),
+            Self::Wildcard(before, after) => format!("{before}{star}{after}"),
         }
     }
 
     fn has_star(&self) -> bool {
-        matches!(self, Self::Around(..))
+        matches!(self, Self::Wildcard(..))
     }
 }
 
 impl fmt::Display for PatternPart {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.with("*"))
+        f.write_str(&self.substitute("*"))
     }
 }
 
 impl Pattern {
-    /// From `schema.table`. Names stand as they are, but for a schema whose name holds a dot: `"my.app".orders`.
+    /// Parses `schema.table`. Names are unquoted, except for a schema whose name contains a dot: `"my.app".orders`.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// The pattern is malformed.
     pub fn parse(text: &str) -> Result<Self, String> {
         let (schema, table) = split_table_name(text).ok_or("is not of the form schema.table")?;
         Ok(Self { schema: PatternPart::parse(&schema)?, table: PatternPart::parse(table)? })
     }
 
-    fn fits(&self, schema: &str, table: &str) -> bool {
-        self.schema.fits(schema).is_some() && self.table.fits(table).is_some()
+    fn matches(&self, schema: &str, table: &str) -> bool {
+        self.schema.capture(schema).is_some() && self.table.capture(table).is_some()
     }
 }
 
@@ -79,7 +79,7 @@ impl fmt::Display for Pattern {
     }
 }
 
-/// Another name for tables: `shop.* -> public.*`.
+/// A rule that renames tables: `shop.* -> public.*`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Rename {
     from: Pattern,
@@ -87,10 +87,10 @@ pub struct Rename {
 }
 
 impl Rename {
-    /// From `schema.table -> schema.table`; a `*` on the right stands for what the same part's `*` on the left does.
+    /// Parses `schema.table -> schema.table`. A `*` on the right is replaced with what the `*` in the same part on the left matched.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// The rule is malformed.
     pub fn parse(text: &str) -> Result<Self, String> {
         let (from, to) = text.split_once("->").ok_or("is not of the form schema.table -> schema.table")?;
         let (from, to) = (Pattern::parse(from.trim())?, Pattern::parse(to.trim())?);
@@ -102,8 +102,8 @@ impl Rename {
     }
 
     fn apply(&self, schema: &str, table: &str) -> Option<(String, String)> {
-        let (schema, table) = (self.from.schema.fits(schema)?, self.from.table.fits(table)?);
-        Some((self.to.schema.with(schema), self.to.table.with(table)))
+        let (schema, table) = (self.from.schema.capture(schema)?, self.from.table.capture(table)?);
+        Some((self.to.schema.substitute(schema), self.to.table.substitute(table)))
     }
 }
 
@@ -116,26 +116,26 @@ impl fmt::Display for Rename {
 /// The rules of one server.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TableRules {
-    /// Only tables that one of these fits; all of them where it is empty.
+    /// Only tables that match one of these are replicated. If empty, all are.
     pub include: Vec<Pattern>,
-    /// Not these, whatever is included.
+    /// Tables that match one of these are not replicated, even if they are included.
     pub exclude: Vec<Pattern>,
-    /// The first that fits gives the table its name at the replica.
+    /// The first matching rule determines the table's name on the replica.
     pub rename: Vec<Rename>,
 }
 
-/// What untorn itself keeps in a replica's schema `untorn`, which says how far that one is. Another replica's says something else.
-const OWN_TABLES: [&str; 6] = ["progress", "writers", "sharded", "relations", "unlogged", "skipped"];
+/// untorn's bookkeeping tables in a replica's `untorn` schema. They describe that replica's progress, and would be wrong on another replica.
+const INTERNAL_TABLES: [&str; 6] = ["progress", "writers", "sharded", "relations", "unlogged", "skipped"];
 
 impl TableRules {
-    /// The name of a table at the replica, `schema.table`; `None` where it is not replicated.
+    /// Returns a table's name on the replica as `schema.table`, or `None` if it is not replicated.
     #[must_use]
     pub fn name_of(&self, schema: &str, table: &str) -> Option<String> {
-        if schema == "untorn" && OWN_TABLES.contains(&table) {
+        if schema == "untorn" && INTERNAL_TABLES.contains(&table) {
             return None;
         }
-        let fits = |patterns: &[Pattern]| patterns.iter().any(|pattern| pattern.fits(schema, table));
-        if (!self.include.is_empty() && !fits(&self.include)) || fits(&self.exclude) {
+        let matches_any = |patterns: &[Pattern]| patterns.iter().any(|pattern| pattern.matches(schema, table));
+        if (!self.include.is_empty() && !matches_any(&self.include)) || matches_any(&self.exclude) {
             return None;
         }
         let renamed = self.rename.iter().find_map(|rename| rename.apply(schema, table));
@@ -143,10 +143,10 @@ impl TableRules {
         Some(table_name(&schema, &table))
     }
 
-    /// The rules that fit none of these tables: most likely misspelt. Each with the key that it stands under.
+    /// Returns the rules that match none of these tables and are probably misspelled, each with its configuration key.
     #[must_use]
     pub fn unused(&self, tables: &[(&str, &str)]) -> Vec<(&'static str, String)> {
-        let used = |pattern: &Pattern| tables.iter().any(|(schema, table)| pattern.fits(schema, table));
+        let used = |pattern: &Pattern| tables.iter().any(|(schema, table)| pattern.matches(schema, table));
         let of = |key, patterns: &[Pattern]| -> Vec<(&'static str, String)> {
             patterns.iter().filter(|pattern| !used(pattern)).map(|pattern| (key, pattern.to_string())).collect()
         };
@@ -156,23 +156,23 @@ impl TableRules {
     }
 }
 
-/// The log's catalog, which knows tables by their names at the replica.
-pub struct Renaming {
+/// Wraps the transaction log's catalog, which knows tables by their names on the replica.
+pub struct RenamingCatalog {
     pub catalog: Arc<dyn Catalog>,
     pub rules: Arc<TableRules>,
 }
 
 #[async_trait]
-impl Catalog for Renaming {
+impl Catalog for RenamingCatalog {
     async fn table(
         &self,
         name: &str,
         columns: Vec<Column>,
-        spoken: Option<Spoken>,
+        relation_info: Option<RelationInfo>,
     ) -> Result<TableSchema, SourceError> {
         let (schema, table) = split_table_name(name).unwrap_or_else(|| ("".into(), name));
         let renamed = self.rules.name_of(&schema, table);
-        self.catalog.table(renamed.as_deref().unwrap_or(name), columns, spoken).await
+        self.catalog.table(renamed.as_deref().unwrap_or(name), columns, relation_info).await
     }
 
     async fn leave_out(
@@ -181,7 +181,7 @@ impl Catalog for Renaming {
         end: Option<OpId>,
         cause: (&crate::problem::Problem, bool),
     ) -> Result<(), SourceError> {
-        // A shape has its table's name at the replica.
+        // A layout already has its table's name on the replica.
         self.catalog.leave_out(table, end, cause).await
     }
 }
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_schema_whose_name_holds_a_dot_stands_in_quotes() {
+    fn a_schema_name_with_a_dot_is_quoted() {
         let rules = rules(&["\"my.*\".*"], &["\"my.app\".secret"], &["\"my.app\".* -> \"my.new\".*"]);
         assert_eq!(rules.name_of("my.app", "t").as_deref(), Some("\"my.new\".t"));
         assert_eq!((rules.name_of("my.app", "secret"), rules.name_of("my", "app.t")), (None, None));
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_rename_that_fits_counts() {
+    fn the_first_matching_rename_wins() {
         let rules = rules(&[], &[], &["shop.kunden -> public.customers", "shop.* -> public.*", "t_*.x -> t.x_a"]);
         let name = |schema, table| rules.name_of(schema, table).unwrap();
         assert_eq!(name("shop", "kunden"), "public.customers");
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said() {
+    fn malformed_rules_are_rejected() {
         for bad in ["accounts", "public.", ".a", "public.a*b*"] {
             assert!(Pattern::parse(bad).is_err(), "{bad}");
         }

@@ -1,7 +1,6 @@
-//! What a node of a Citus cluster holds: which of its tables are shards, and of what.
+//! Determines which tables of a Citus node are shards, and of which distributed table.
 //!
-//! A distributed table stands on every node as a shell without rows. Its shards are ordinary tables, named after it and numbered.
-//! A shard with several placements, such as a reference table's, is read at the lowest group that has one.
+//! A distributed table exists on every node as an empty shell. Its shards are ordinary tables, named after it with a shard ID. A shard with several placements, such as a reference table's, is read from the lowest group that has one.
 
 use crate::coordinator::Distribution;
 use crate::postgres::{Failure, Sql, quote};
@@ -9,11 +8,11 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use tokio_postgres::Row;
 
-/// Where Citus keeps tables of its own, which `FOR ALL TABLES` publishes.
-const OWN_SCHEMAS: [&str; 4] = ["pg_catalog", "citus", "citus_internal", "columnar_internal"];
-/// The number that Citus gives its first shard.
+/// The schemas of Citus's internal tables, which `FOR ALL TABLES` publishes.
+const INTERNAL_SCHEMAS: [&str; 4] = ["pg_catalog", "citus", "citus_internal", "columnar_internal"];
+/// The ID that Citus assigns to its first shard.
 const FIRST_SHARD: i64 = 102_008;
-/// Citus makes at most so many shards of a table, and lists those of a split only when it ends.
+/// The maximum number of shards that Citus creates for a table. It lists those of a split only when the split ends.
 const NEW_SHARDS_MAX: i64 = 64_000;
 const NAME_BYTES_MAX: usize = 63;
 
@@ -36,14 +35,14 @@ const NUMBERED: &str = "
 
 /// A table of the node.
 #[derive(Clone, Debug)]
-pub struct LocalTable {
+pub struct NodeTable {
     pub id: u32,
     pub namespace: String,
     pub name: String,
 }
 
-impl LocalTable {
-    fn of(row: &Row) -> Self {
+impl NodeTable {
+    fn from_row(row: &Row) -> Self {
         Self { id: row.get(0), namespace: row.get(1), name: row.get(2) }
     }
 
@@ -58,53 +57,53 @@ impl LocalTable {
 
 /// A shard that is read at this node.
 #[derive(Debug)]
-pub struct LocalShard {
-    pub table: LocalTable,
-    /// The first and the last hash of its rows.
+pub struct NodeShard {
+    pub table: NodeTable,
+    /// The inclusive hash range of its rows.
     hashes: Option<(i32, i32)>,
 }
 
 /// A table that Citus manages.
 #[derive(Debug)]
 pub struct DistributedTable {
-    pub shell: LocalTable,
-    /// Stands for the relation's number in the log. It is another after every move, also there and back.
+    pub shell: NodeTable,
+    /// Used instead of the relation's OID in the transaction log. It changes with every shard move, even one that is later reversed.
     pub identity: u32,
     pub distribution: Distribution,
-    pub shards: Vec<LocalShard>,
+    pub shards: Vec<NodeShard>,
     /// A shard that is placed here and does not exist, or is placed nowhere.
     missing: Option<i64>,
     hashed_by: Option<String>,
 }
 
 impl DistributedTable {
-    /// From its rows of [`SHARDS`].
-    fn of(rows: &[Row], group: u32, numbered: &HashMap<i64, Vec<LocalTable>>) -> Option<Self> {
-        let (shell, hashed_by) = rows.first().map(|row| (LocalTable::of(row), row.get(3)))?;
+    /// Builds the table from its rows in the result of [`SHARDS`].
+    fn from_rows(rows: &[Row], group: u32, numbered: &HashMap<i64, Vec<NodeTable>>) -> Option<Self> {
+        let (shell, hashed_by) = rows.first().map(|row| (NodeTable::from_row(row), row.get(3)))?;
         let (mut placement, mut identity) = (crc32fast::Hasher::new(), crc32fast::Hasher::new_with_initial(shell.id));
-        let (mut holders, mut shards, mut missing) = (BTreeSet::new(), Vec::new(), None);
+        let (mut groups, mut shards, mut missing) = (BTreeSet::new(), Vec::new(), None);
         for row in rows {
-            let (Some(number), holder) = (row.get::<_, Option<i64>>(4), row.get::<_, Option<u32>>(7)) else { continue };
+            let (Some(shard), shard_group) = (row.get::<_, Option<i64>>(4), row.get::<_, Option<u32>>(7)) else { continue };
             let text = |column: usize| row.get::<_, Option<&str>>(column).unwrap_or_default();
-            placement.update(format!("{number} {} ", holder.unwrap_or(u32::MAX)).as_bytes());
-            identity.update(format!("{number} {} ", text(8)).as_bytes());
-            holders.extend(holder);
-            match (holder, numbered.get(&number).into_iter().flatten().find(|table| table.is_shard_of(&shell))) {
-                (Some(holder), _) if holder != group => {}
+            placement.update(format!("{shard} {} ", shard_group.unwrap_or(u32::MAX)).as_bytes());
+            identity.update(format!("{shard} {} ", text(8)).as_bytes());
+            groups.extend(shard_group);
+            match (shard_group, numbered.get(&shard).into_iter().flatten().find(|table| table.is_shard_of(&shell))) {
+                (Some(shard_group), _) if shard_group != group => {}
                 (Some(_), Some(table)) => {
-                    shards.push(LocalShard {
+                    shards.push(NodeShard {
                         table: table.clone(),
                         hashes: text(5).parse().ok().zip(text(6).parse().ok()),
                     });
                 }
-                _ => missing = Some(number),
+                _ => missing = Some(shard),
             }
         }
-        let distribution = Distribution { placement: placement.finalize(), group, holders: Vec::from_iter(holders) };
+        let distribution = Distribution { placement: placement.finalize(), group, shard_groups: Vec::from_iter(groups) };
         Some(Self { shell, identity: identity.finalize().max(1), distribution, shards, missing, hashed_by })
     }
 
-    /// What is said of a shard that is missing.
+    /// Returns the error message for a missing shard, if there is one.
     pub fn missing_shard(&self) -> Option<String> {
         let (shard, table) = (self.missing?, self.shell.quoted());
         Some(format!(
@@ -113,14 +112,10 @@ impl DistributedTable {
         ))
     }
 
-    /// What is said of a shard with a row that belongs into another. Every key holds the distribution column, so only such a row
-    /// can stand in two shards.
-    ///
-    /// # Errors
-    /// What the server said.
+    /// Returns the error message for a shard with a row that belongs in another shard. Every key includes the distribution column, so only such a row can exist in two shards.
     pub async fn misplaced_row(&self, sql: &mut Sql) -> Result<Option<String>, Failure> {
         let Some(column) = self.hashed_by.as_deref().map(quote) else { return Ok(None) };
-        for LocalShard { table, hashes } in &self.shards {
+        for NodeShard { table, hashes } in &self.shards {
             let (shard, Some((first, last))) = (table.quoted(), hashes) else { continue };
             let rows = format!("SELECT * FROM {shard} WHERE worker_hash({column}) NOT BETWEEN {first} AND {last}");
             if sql.text(&format!("SELECT EXISTS ({rows})")).await?.as_deref() == Some("t") {
@@ -134,65 +129,62 @@ impl DistributedTable {
     }
 }
 
-/// What a table is to Citus.
+/// A table's role in Citus.
 #[derive(Clone, Debug)]
 pub enum TableKind {
     Ordinary,
     Shell(Arc<DistributedTable>),
     Shard(Arc<DistributedTable>),
-    /// A shard that is read elsewhere: a second placement, or one that a move brings or has left behind.
+    /// A shard that is read elsewhere: a second placement, or one that a move is creating or has left behind.
     Spare,
-    /// One of Citus's own.
+    /// An internal table of Citus.
     Internal,
 }
 
-/// A server's database with Citus in it.
+/// A database with Citus installed.
 pub struct CitusNode {
     /// Shells, and all tables whose names end with a number.
-    tables: HashMap<u32, (LocalTable, TableKind)>,
-    /// Tables that are taken for shards only because of their names.
-    pub unlisted: Vec<LocalTable>,
+    tables: HashMap<u32, (NodeTable, TableKind)>,
+    /// Tables that are assumed to be shards only because of their names.
+    pub unlisted: Vec<NodeTable>,
     pub group: u32,
 }
 
 impl CitusNode {
-    /// `None` without Citus.
-    ///
-    /// # Errors
-    /// What the server said.
-    pub async fn ask(sql: &mut Sql) -> Result<Option<Self>, Failure> {
+    /// Reads the node's metadata. Returns `None` if Citus is not installed.
+    pub async fn load(sql: &mut Sql) -> Result<Option<Self>, Failure> {
         if crate::postgres::citus_version(sql).await?.is_none() {
             return Ok(None);
         }
         let group = sql.query("SELECT groupid::oid FROM pg_catalog.pg_dist_local_group", &[]).await?;
         let group = group.first().map_or(0, |row| row.get(0));
-        // In this order: a shard exists before it is placed.
+        // The order matters: a shard exists before it is placed.
         let rows = sql.query(SHARDS, &[]).await?;
-        let mut numbered: HashMap<i64, Vec<LocalTable>> = HashMap::new();
-        for table in sql.query(NUMBERED, &[]).await?.iter().map(LocalTable::of) {
-            numbered.entry(shard_number(&table.name).unwrap_or_default()).or_default().push(table);
+        let mut numbered: HashMap<i64, Vec<NodeTable>> = HashMap::new();
+        for table in sql.query(NUMBERED, &[]).await?.iter().map(NodeTable::from_row) {
+            numbered.entry(shard_id(&table.name).unwrap_or_default()).or_default().push(table);
         }
         let mut node = Self { tables: HashMap::new(), unlisted: Vec::new(), group };
         let by_table = rows.chunk_by(|one, next| one.get::<_, u32>(0) == next.get::<_, u32>(0));
-        for table in by_table.filter_map(|rows| DistributedTable::of(rows, group, &numbered)).map(Arc::new) {
+        for table in by_table.filter_map(|rows| DistributedTable::from_rows(rows, group, &numbered)).map(Arc::new) {
             table.shards.iter().for_each(|shard| node.add(&shard.table, TableKind::Shard(Arc::clone(&table))));
             node.add(&table.shell, TableKind::Shell(Arc::clone(&table)));
         }
-        let shells = rows.iter().filter_map(|row| Some((row.get::<_, Option<i64>>(4)?, LocalTable::of(row))));
+        let shells = rows.iter().filter_map(|row| Some((row.get::<_, Option<i64>>(4)?, NodeTable::from_row(row))));
         node.add_others(&numbered, &shells.collect());
         Ok(Some(node))
     }
 
-    /// Sorts the numbered tables that are not read as shards; `shells` has the table of each shard's number.
-    fn add_others(&mut self, numbered: &HashMap<i64, Vec<LocalTable>>, shells: &HashMap<i64, LocalTable>) {
+    /// Classifies the numbered tables that are not read as shards. `shells` maps each shard ID to its distributed table.
+    fn add_others(&mut self, numbered: &HashMap<i64, Vec<NodeTable>>, shells: &HashMap<i64, NodeTable>) {
         let possible = FIRST_SHARD..shells.keys().max().map_or(0, |last| last.saturating_add(NEW_SHARDS_MAX));
-        for (number, table) in numbered.iter().flat_map(|(number, all)| all.iter().map(move |table| (number, table))) {
+        for (shard, table) in numbered.iter().flat_map(|(number, all)| all.iter().map(move |table| (number, table))) {
             if self.tables.contains_key(&table.id) {
                 continue;
             }
-            if shells.get(number).is_some_and(|shell| table.is_shard_of(shell)) {
+            if shells.get(shard).is_some_and(|shell| table.is_shard_of(shell)) {
                 self.add(table, TableKind::Spare);
-            } else if possible.contains(number) && shells.values().any(|shell| table.is_shard_of(shell)) {
+            } else if possible.contains(shard) && shells.values().any(|shell| table.is_shard_of(shell)) {
                 self.add(table, TableKind::Spare);
                 self.unlisted.push(table.clone());
             } else {
@@ -201,32 +193,29 @@ impl CitusNode {
         }
     }
 
-    fn add(&mut self, table: &LocalTable, kind: TableKind) {
+    fn add(&mut self, table: &NodeTable, kind: TableKind) {
         self.tables.insert(table.id, (table.clone(), kind));
     }
 
-    /// What a table is. One with a shard's name that did not exist when the node was asked is not read.
+    /// Classifies a table. One that is named like a shard but did not exist when the metadata was read is not replicated.
     pub fn kind(&self, id: u32, namespace: &str, name: &str) -> TableKind {
         match self.tables.get(&id) {
             Some((_, kind)) => kind.clone(),
-            None if OWN_SCHEMAS.contains(&namespace) => TableKind::Internal,
+            None if INTERNAL_SCHEMAS.contains(&namespace) => TableKind::Internal,
             None if may_be_shard(name) => TableKind::Spare,
             None => TableKind::Ordinary,
         }
     }
 
-    /// Whether asking the node again could say something else of a table: it is new, or was renamed.
-    pub fn is_in_doubt(&self, id: u32, namespace: &str, name: &str) -> bool {
+    /// Whether reading the metadata again could classify the table differently, because it is new or was renamed.
+    pub fn may_be_stale(&self, id: u32, namespace: &str, name: &str) -> bool {
         let known = self.tables.get(&id);
         known.map_or_else(|| may_be_shard(name), |(known, _)| known.namespace != namespace || known.name != name)
     }
 }
 
-/// A text that changes with every placement; empty without Citus.
-///
-/// # Errors
-/// What the server said.
-pub async fn placements(sql: &mut Sql) -> Result<String, Failure> {
+/// Returns a fingerprint that changes whenever a placement does. Empty without Citus.
+pub async fn placement_fingerprint(sql: &mut Sql) -> Result<String, Failure> {
     if crate::postgres::citus_version(sql).await?.is_none() {
         return Ok(String::new());
     }
@@ -235,21 +224,21 @@ pub async fn placements(sql: &mut Sql) -> Result<String, Failure> {
     Ok(sql.text(all).await?.unwrap_or_default())
 }
 
-fn shard_number(name: &str) -> Option<i64> {
-    name.rsplit_once('_').filter(|(_, number)| number.bytes().all(|b| b.is_ascii_digit()))?.1.parse().ok()
+fn shard_id(name: &str) -> Option<i64> {
+    name.rsplit_once('_').filter(|(_, shard)| shard.bytes().all(|b| b.is_ascii_digit()))?.1.parse().ok()
 }
 
 fn may_be_shard(name: &str) -> bool {
-    shard_number(name).is_some_and(|number| number >= FIRST_SHARD)
+    shard_id(name).is_some_and(|shard| shard >= FIRST_SHARD)
 }
 
-/// A shard is called `table_number`, or `beginning_hash_number` where that would be too long.
+/// A shard is named `table_id`, or `prefix_hash_id` if that would be too long.
 fn is_named_after(shard: &str, table: &str) -> bool {
     let Some((stem, number)) = shard.rsplit_once('_') else { return false };
     if table.len() + number.len() < NAME_BYTES_MAX {
         return stem == table;
     }
-    stem.rsplit_once('_').is_some_and(|(beginning, hash)| hash.len() == 8 && table.starts_with(beginning))
+    stem.rsplit_once('_').is_some_and(|(prefix, hash)| hash.len() == 8 && table.starts_with(prefix))
 }
 
 #[cfg(test)]

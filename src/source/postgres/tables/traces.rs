@@ -1,12 +1,11 @@
-//! Reads the traces that a table leaves in the catalog when it is unpublished for a while. `coordinator/log/traces.rs` says
-//! what they mean.
+//! Reads the traces that a table leaves in the catalog when it is temporarily unpublished. `coordinator/log/traces.rs` explains them.
 
 use super::relation::PublishedRelation;
 use crate::coordinator::Traces;
 use crate::postgres::{Failure, Sql};
 use std::collections::HashMap;
 
-/// A partition that was attached by a later transaction than the one that created it may have brought rows.
+/// A partition that was attached by a later transaction than the one that created it may already have had rows.
 const TRACES: &str = "
     SELECT c.oid, b.pubowner || '.' || b.xmin, t.typowner || '.' || t.xmin,
            (SELECT pg_catalog.min(d.xmin::text) FROM pg_catalog.pg_depend d
@@ -28,8 +27,8 @@ const TRACES: &str = "
     FROM pg_catalog.pg_class c JOIN pg_catalog.pg_type t ON t.oid = c.reltype, pg_catalog.pg_publication b
     WHERE c.oid = ANY ($2) AND b.pubname = $1";
 
-/// For each table by OID, the text to append to the parts of its scope.
-pub(super) async fn ask(
+/// Returns, for each table by OID, the text to append to the parts of its scope.
+pub(super) async fn load(
     sql: &mut Sql,
     publication: &str,
     tables: &[PublishedRelation],

@@ -1,92 +1,87 @@
-//! What values' texts depend on beside their columns' types: an enum's labels, a composite type's attributes, the names of what a
-//! `regclass` and its kin number. Rows hold numbers of them, so when one is altered the texts of all rows change, and the server
-//! sends nothing.
+//! Tracks what the text form of values depends on besides the column's type: an enum's labels, a composite type's attributes, and the names of the objects that `regclass` and similar types refer to. Rows store only references to these, so altering one changes the text of all rows, and the server sends no change.
 
 use crate::coordinator::{KEY, NAMES, NOW, RENAMES};
 use crate::postgres::{Failure, Sql};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The first number of a type that somebody made.
-const FIRST_MADE: u32 = 16_384;
+/// The first OID of a user-defined type.
+const FIRST_USER_OID: u32 = 16_384;
 
-/// A kind of things whose names are values' texts.
-struct Named {
-    /// For [`NAMES`].
+/// A kind of catalog object whose names are the text form of values.
+struct ObjectKind {
+    /// The suffix for [`NAMES`].
     kind: &'static str,
     /// The built-in types of such values, and their arrays.
     types: &'static [u32],
-    /// Everything that can be given another name, `of` with its `name`. What comes and goes by itself is left out.
-    all: &'static str,
+    /// The query for all objects that can be renamed, as `of` (the OID) and `name`. It excludes objects that are created and dropped automatically.
+    query: &'static str,
 }
 
-const NAMED: [Named; 9] = [
-    Named {
+const OBJECT_KINDS: [ObjectKind; 9] = [
+    ObjectKind {
         kind: "class",
         types: &[2205, 2210],
-        all: "SELECT oid AS of, oid::pg_catalog.regclass::text AS name FROM pg_catalog.pg_class
+        query: "SELECT oid AS of, oid::pg_catalog.regclass::text AS name FROM pg_catalog.pg_class
               WHERE oid >= 16384 AND relkind <> 't' AND relpersistence <> 't' AND relname !~ '_cc(new|old)[0-9]*$'",
     },
-    Named {
+    ObjectKind {
         kind: "type",
         types: &[2206, 2211],
-        all: "SELECT t.oid AS of, t.oid::pg_catalog.regtype::text AS name FROM pg_catalog.pg_type t
+        query: "SELECT t.oid AS of, t.oid::pg_catalog.regtype::text AS name FROM pg_catalog.pg_type t
               JOIN pg_catalog.pg_namespace n ON n.oid = t.typnamespace
               WHERE t.oid >= 16384 AND t.typcategory <> 'A' AND n.nspname !~ '^pg_t(emp|oast)'",
     },
-    Named {
+    ObjectKind {
         kind: "proc",
         types: &[24, 1008, 2202, 2207],
-        all: "SELECT oid AS of, oid::pg_catalog.regprocedure::text AS name FROM pg_catalog.pg_proc WHERE oid >= 16384",
+        query: "SELECT oid AS of, oid::pg_catalog.regprocedure::text AS name FROM pg_catalog.pg_proc WHERE oid >= 16384",
     },
-    Named {
+    ObjectKind {
         kind: "oper",
         types: &[2203, 2208, 2204, 2209],
-        all: "SELECT oid AS of, oid::pg_catalog.regoperator::text AS name FROM pg_catalog.pg_operator WHERE oid >= 16384",
+        query: "SELECT oid AS of, oid::pg_catalog.regoperator::text AS name FROM pg_catalog.pg_operator WHERE oid >= 16384",
     },
-    Named {
+    ObjectKind {
         kind: "role",
         // An aclitem names roles, too.
         types: &[4096, 4097, 1033, 1034],
-        all: "SELECT oid AS of, rolname::text AS name FROM pg_catalog.pg_roles",
+        query: "SELECT oid AS of, rolname::text AS name FROM pg_catalog.pg_roles",
     },
-    Named {
+    ObjectKind {
         kind: "space",
         types: &[4089, 4090],
-        all: "SELECT oid AS of, nspname::text AS name FROM pg_catalog.pg_namespace WHERE nspname !~ '^pg_t(emp|oast)'",
+        query: "SELECT oid AS of, nspname::text AS name FROM pg_catalog.pg_namespace WHERE nspname !~ '^pg_t(emp|oast)'",
     },
-    Named {
+    ObjectKind {
         kind: "config",
         types: &[3734, 3735],
-        all: "SELECT oid AS of, oid::pg_catalog.regconfig::text AS name FROM pg_catalog.pg_ts_config WHERE oid >= 16384",
+        query: "SELECT oid AS of, oid::pg_catalog.regconfig::text AS name FROM pg_catalog.pg_ts_config WHERE oid >= 16384",
     },
-    Named {
+    ObjectKind {
         kind: "dict",
         types: &[3769, 3770],
-        all: "SELECT oid AS of, oid::pg_catalog.regdictionary::text AS name FROM pg_catalog.pg_ts_dict WHERE oid >= 16384",
+        query: "SELECT oid AS of, oid::pg_catalog.regdictionary::text AS name FROM pg_catalog.pg_ts_dict WHERE oid >= 16384",
     },
-    Named {
+    ObjectKind {
         kind: "coll",
         types: &[4191, 4192],
-        all: "SELECT oid AS of, oid::pg_catalog.regcollation::text AS name FROM pg_catalog.pg_collation WHERE oid >= 16384",
+        query: "SELECT oid AS of, oid::pg_catalog.regcollation::text AS name FROM pg_catalog.pg_collation WHERE oid >= 16384",
     },
 ];
 
-/// Which names these things have by now, as [`NAMES`] says it.
-async fn names(sql: &mut Sql, Named { kind, all, .. }: &Named) -> Result<String, Failure> {
-    let question = format!(
+/// Returns a fingerprint of these objects' current names, in the format of [`NAMES`].
+async fn names(sql: &mut Sql, ObjectKind { kind, query: all, .. }: &ObjectKind) -> Result<String, Failure> {
+    let query = format!(
         "SELECT pg_catalog.string_agg(of || '.' || pg_catalog.to_hex(pg_catalog.hashtext(name) & 65535), '.' ORDER BY of) FROM ({all}) a"
     );
-    Ok(format!("{NAMES}-{kind}:{}", sql.text(&question).await?.unwrap_or_default()))
+    Ok(format!("{NAMES}-{kind}:{}", sql.text(&query).await?.unwrap_or_default()))
 }
 
-/// Whether these names, as they were found, still stand.
-///
-/// # Errors
-/// What the server said.
-pub async fn stand(sql: &mut Sql, found: &BTreeSet<String>) -> Result<bool, Failure> {
+/// Whether these previously read name fingerprints are still current.
+pub async fn are_current(sql: &mut Sql, found: &BTreeSet<String>) -> Result<bool, Failure> {
     for known in found {
-        let of = |named: &&Named| known.starts_with(&format!("{NAMES}-{}:", named.kind));
-        if let Some(named) = NAMED.iter().find(of)
+        let of = |named: &&ObjectKind| known.starts_with(&format!("{NAMES}-{}:", named.kind));
+        if let Some(named) = OBJECT_KINDS.iter().find(of)
             && names(sql, named).await? != *known
         {
             return Ok(false);
@@ -95,29 +90,24 @@ pub async fn stand(sql: &mut Sql, found: &BTreeSet<String>) -> Result<bool, Fail
     Ok(true)
 }
 
-/// The parts of types, by the type that a column has.
+/// The parts of types, keyed by column type.
 #[derive(Default)]
 pub struct TypeParts {
     parts: BTreeMap<u32, BTreeSet<String>>,
-    /// How many labels were renamed in this database, as far as the server counts it, and which transactions run: [`RENAMES`], [`NOW`].
-    moment: Option<(String, String)>,
+    /// The server's count of renamed enum labels in this database, and the range of running transactions: [`RENAMES`], [`NOW`].
+    counters: Option<(String, String)>,
 }
 
 impl TypeParts {
-    /// Asks for the parts of these types, as far as they have any.
-    ///
-    /// # Errors
-    /// What the server said.
-    pub async fn ask(sql: &mut Sql, types: impl Iterator<Item = u32>) -> Result<Self, Failure> {
-        let of_names: BTreeSet<u32> = NAMED.iter().flat_map(|named| named.types).copied().collect();
-        let asked: BTreeSet<u32> = types.filter(|of| *of >= FIRST_MADE || of_names.contains(of)).collect();
-        if asked.is_empty() {
+    /// Reads the parts of those of these types that have any.
+    pub async fn load(sql: &mut Sql, types: impl Iterator<Item = u32>) -> Result<Self, Failure> {
+        let reg_types: BTreeSet<u32> = OBJECT_KINDS.iter().flat_map(|named| named.types).copied().collect();
+        let requested: BTreeSet<u32> = types.filter(|of| *of >= FIRST_USER_OID || reg_types.contains(of)).collect();
+        if requested.is_empty() {
             return Ok(Self::default());
         }
-        // What is known stays as it is where something is added, which comes last. A label is a hash of 16 bits; beside it stands who
-        // wrote it last, as rows may have come while it had another name, and an upgraded server writes all of them anew. Attributes
-        // are counted with those that were dropped, for the same reason.
-        let question = "WITH RECURSIVE tree(of, part) AS (
+        // Additions come last, so the existing text stays a prefix. Each label is a 16-bit hash. The XID that last wrote it is recorded too, because rows may have arrived while it had another name, and an upgrade rewrites all labels. For the same reason, the attribute count includes dropped attributes.
+        let query = "WITH RECURSIVE tree(of, part) AS (
                  SELECT t, t FROM pg_catalog.unnest($1::oid[]) t
                  UNION SELECT tree.of, below.part FROM tree JOIN pg_catalog.pg_type t ON t.oid = tree.part CROSS JOIN LATERAL (
                      SELECT t.typelem UNION ALL SELECT t.typbasetype
@@ -142,45 +132,45 @@ impl TypeParts {
                      WHERE t.typtype = 'c' AND a.attrelid = t.typrelid AND a.attnum > 0 AND NOT a.attisdropped HAVING pg_catalog.count(*) > 0
                  UNION ALL SELECT t.oid || '.n:' || c.relnatts || '.' FROM pg_catalog.pg_class c WHERE t.typtype = 'c' AND c.oid = t.typrelid
                  UNION ALL SELECT NULL WHERE t.oid = ANY ($2)) parts(said)";
-        let asked: Vec<u32> = asked.into_iter().collect();
+        let requested: Vec<u32> = requested.into_iter().collect();
         let mut found = Self::default();
         let mut named: BTreeMap<u32, BTreeSet<u32>> = BTreeMap::new();
-        for row in sql.query(question, &[&asked, &of_names.iter().copied().collect::<Vec<_>>()]).await? {
+        for row in sql.query(query, &[&requested, &reg_types.iter().copied().collect::<Vec<_>>()]).await? {
             match row.get::<_, Option<String>>(1) {
                 Some(part) => _ = found.parts.entry(row.get(0)).or_default().insert(part),
                 None => _ = named.entry(row.get(2)).or_default().insert(row.get(0)),
             }
         }
-        for kind_of in NAMED {
+        for object_kind in OBJECT_KINDS {
             let columns: BTreeSet<u32> =
-                kind_of.types.iter().filter_map(|of| named.get(of)).flatten().copied().collect();
+                object_kind.types.iter().filter_map(|of| named.get(of)).flatten().copied().collect();
             if columns.is_empty() {
                 continue;
             }
-            let said = names(sql, &kind_of).await?;
+            let fingerprint = names(sql, &object_kind).await?;
             for column in columns {
-                found.parts.entry(column).or_default().insert(said.clone());
+                found.parts.entry(column).or_default().insert(fingerprint.clone());
             }
         }
         if !found.parts.is_empty() {
-            // Whatever runs by now may have begun before what was found.
-            let moment =
+            // Any transaction that is running now may have started before the state that was just read.
+            let counters =
                 "SELECT pg_catalog.pg_stat_get_tuples_updated('pg_catalog.pg_enum'::pg_catalog.regclass)::text,
                     pg_catalog.pg_snapshot_xmin(s)::text || '.' || pg_catalog.pg_snapshot_xmax(s)::text
                  FROM pg_catalog.pg_current_snapshot() s";
-            found.moment = sql.query(moment, &[]).await?.first().map(|row| (row.get(0), row.get(1)));
+            found.counters = sql.query(counters, &[]).await?.first().map(|row| (row.get(0), row.get(1)));
         }
         Ok(found)
     }
 
-    /// What the texts of these columns' values depend on, and the numbers of the key's columns, for [`crate::coordinator::Scope::types`].
+    /// Returns what the text form of these columns' values depends on, and the key's column numbers, for [`crate::coordinator::Scope::types`].
     #[must_use]
-    pub fn of(&self, types: impl Iterator<Item = u32> + Clone, key: impl Iterator<Item = i16>) -> String {
+    pub fn scope_text(&self, types: impl Iterator<Item = u32> + Clone, key: impl Iterator<Item = i16>) -> String {
         let key = format!("{KEY}:{}", key.map(|number| number.to_string()).collect::<Vec<_>>().join("."));
-        let made: BTreeSet<&String> = types.filter_map(|number| self.parts.get(&number)).flatten().collect();
-        let are_named = made.iter().any(|part| part.starts_with(NAMES)).then(|| format!("{NAMES}:qualified"));
-        let moment = self.moment.as_ref().filter(|_| !made.is_empty()).into_iter();
-        let moment = moment.flat_map(|(renames, now)| [format!("{RENAMES}:{renames}"), format!("{NOW}:{now}")]);
-        made.into_iter().cloned().chain(are_named).chain(moment).chain([key]).collect::<Vec<_>>().join(",")
+        let type_parts: BTreeSet<&String> = types.filter_map(|number| self.parts.get(&number)).flatten().collect();
+        let are_named = type_parts.iter().any(|part| part.starts_with(NAMES)).then(|| format!("{NAMES}:qualified"));
+        let counters = self.counters.as_ref().filter(|_| !type_parts.is_empty()).into_iter();
+        let counters = counters.flat_map(|(renames, now)| [format!("{RENAMES}:{renames}"), format!("{NOW}:{now}")]);
+        type_parts.into_iter().cloned().chain(are_named).chain(counters).chain([key]).collect::<Vec<_>>().join(",")
     }
 }

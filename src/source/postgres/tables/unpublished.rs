@@ -1,4 +1,4 @@
-//! What has become of tables that left the publication.
+//! Determines why tables have left the publication.
 
 use super::rules::TableRules;
 use crate::postgres::{Failure, Sql, quote};
@@ -18,10 +18,7 @@ const TABLES: &str = "
     FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace, pg_catalog.pg_publication b
     WHERE b.pubname = $1 AND c.oid >= 16384 AND c.relkind IN ('r', 'p') AND c.relpersistence <> 't'";
 
-/// One answer for each of these names.
-///
-/// # Errors
-/// The server's error.
+/// Returns the reason for each of these names.
 pub async fn absences(
     sql: &mut Sql,
     server: &Server,
@@ -51,7 +48,7 @@ pub async fn absences(
                 command("skip --table", &name)
             ))
             .with_sql(logged.into_iter().chain(added).collect::<Vec<_>>().join("\n"))
-            .of_table(name);
+            .with_table(name);
         *absence = Absence::Unpublished(problem);
     }
     Ok(found)

@@ -1,8 +1,6 @@
-//! Applying decisions: provisional records become versions, or go.
+//! Applying decisions: provisional records become versions, or are discarded.
 //!
-//! Versions are written in atomic steps of bounded size. A branch's records go in the step that writes its last version
-//! or a later one, never before (a crash in between applies the branch again, to the same versions), and `heard` moves
-//! in the last step of all, so nobody sees a part.
+//! Versions are written in atomic steps of bounded size. A branch's records are deleted in the step that writes its last version or in a later one, never earlier (after a crash in between, the branch is applied again and produces the same versions). `received` advances only in the very last step, so no reader sees a partial transaction.
 
 use crate::coordinator::{Applied, Decided, TableSwitch, Work};
 use crate::limits::APPLY_BYTES;
@@ -13,9 +11,9 @@ use crate::tablet::engine::parts::branch::StoredBranch;
 use crate::tablet::engine::parts::copies::TablePart;
 use crate::tablet::engine::parts::fill::FilledRow;
 use crate::tablet::engine::parts::lookup::Lookup;
-use crate::tablet::engine::parts::runs::missing;
+use crate::tablet::engine::parts::runs::missing_record;
 use crate::tablet::engine::parts::schemas::MissingColumn;
-use crate::tablet::engine::parts::step::{Applying, FillContext, Step};
+use crate::tablet::engine::parts::step::{ApplyContext, FillContext, Step};
 use crate::tablet::engine::parts::wal::WalTransaction;
 use crate::tablet::engine::parts::writers::WriteEffect;
 use crate::tablet::engine::state::TabletState;
@@ -30,14 +28,14 @@ use std::sync::Arc;
 impl<S: Store> TabletState<S> {
     pub(crate) fn apply(&mut self, mut batch: ApplyBatch) -> Result<Applied> {
         self.fencing.admit_decisions(&self.store, batch.owner)?;
-        if batch.follows != self.heard.position {
-            return Err(TabletError::HeardOther { heard: self.heard.position, follows: batch.follows });
+        if batch.follows != self.received.position {
+            return Err(TabletError::ApplyOutOfOrder { received: self.received.position, follows: batch.follows });
         }
         check_positions(&batch)?;
         self.write_local_run()?;
-        self.copies.await_parts(&batch.awaited);
-        let applied = self.apply_some(&mut batch);
-        self.copies.await_parts(&[]);
+        self.copies.set_awaited(&batch.awaited);
+        let applied = self.apply_batch_prefix(&mut batch);
+        self.copies.set_awaited(&[]);
         applied.inspect_err(|_| {
             self.wal.rewind();
             self.partly_applied = None;
@@ -45,8 +43,8 @@ impl<S: Store> TabletState<S> {
         Ok(self.applied())
     }
 
-    fn apply_some(&mut self, batch: &mut ApplyBatch) -> Result {
-        // An owner that has just begun may say less than the last one did.
+    fn apply_batch_prefix(&mut self, batch: &mut ApplyBatch) -> Result {
+        // An owner that has just started may send fewer decisions than the previous one did.
         let is_behind = self.partly_applied.is_some() && batch.work.is_empty();
         if is_behind || self.apply_large_local(batch)? {
             return Ok(());
@@ -62,78 +60,78 @@ impl<S: Store> TabletState<S> {
             match work {
                 Work::Local(item) => self.apply_local(&mut step, decided, item)?,
                 Work::TableSwitch { stream, table, switch } => {
-                    // It looks at notes that what came before it may have left.
-                    self.finish(&mut step)?;
+                    // The switch reads pending entries that earlier decisions may have added to this step.
+                    self.write_step(&mut step)?;
                     if self.keeps_wal() && self.changes_rows((*table, *stream), *switch, batch.one_writer) {
                         self.wal.recopy(&mut step)?;
                     }
                     self.switch(&mut step, *position, (*table, *stream), *switch)?;
-                    // What comes after it is looked at in its light.
-                    self.finish(&mut step)?;
+                    // Later decisions must see the switch.
+                    self.write_step(&mut step)?;
                 }
                 Work::Commit { transaction, time, branches, tablets } => {
                     let applying =
-                        Applying::new(&mut step, (*transaction, *time, *position), branches, batch.one_writer);
+                        ApplyContext::new(&mut step, (*transaction, *time, *position), branches, batch.one_writer);
                     self.commit(applying, branches, tablets)?;
                 }
                 Work::Discard { .. } if planted(Bug::AbortedStays) => {}
                 Work::Discard { branches } => {
                     for &branch in branches {
                         if let Some(records) = self.branches.get(branch).map(|branch| branch.records) {
-                            self.forget(&mut step, branch, records)?;
+                            self.delete_branch(&mut step, branch, records)?;
                         }
                     }
                 }
-                Work::Left { stream, kept } => self.remove_stream(&mut step, *stream, kept)?,
+                Work::Left { stream, retained: kept } => self.remove_stream(&mut step, *stream, kept)?,
             }
             if step.batch.bytes >= APPLY_BYTES {
-                self.finish(&mut step)?;
+                self.write_step(&mut step)?;
             }
         }
-        let safe_time = batch.safe.map_or(self.heard.safe_time, |safe| self.heard.safe_time.max(safe.time));
-        let heard = AppliedThrough { position: batch.through, safe_time };
+        let safe_time = batch.safe.map_or(self.received.safe_time, |safe| self.received.safe_time.max(safe.time));
+        let received = AppliedThrough { position: batch.through, safe_time };
         if planted(Bug::HeardBeforeVersions) {
             let mut first = Step::default();
-            first.batch.put(Space::Undecided, KeyKind::Applied.only(), encode(&heard)?);
-            self.finish(&mut first)?;
+            first.batch.put(Space::Undecided, KeyKind::Applied.single_key(), encode(&received)?);
+            self.write_step(&mut first)?;
         }
-        step.batch.put(Space::Undecided, KeyKind::Applied.only(), encode(&heard)?);
+        step.batch.put(Space::Undecided, KeyKind::Applied.single_key(), encode(&received)?);
         if self.keeps_wal() {
-            if safe_time > self.heard.safe_time {
+            if safe_time > self.received.safe_time {
                 self.wal.safe_time(&mut step, safe_time)?;
             }
             self.wal.trim(&mut step, &self.store, wal_before, self.needs_copy(), self.options.wal_bytes)?;
         }
-        self.finish(&mut step)?;
-        self.heard = heard;
-        self.shared.heard.send_replace(heard.position);
+        self.write_step(&mut step)?;
+        self.received = received;
+        self.shared.received.send_replace(received.position);
         Ok(())
     }
 
-    /// Whether readers see other rows from a switch on. Without a common clock a part is hidden before its first row.
+    /// Whether a switch changes the visible rows. Without a common clock, a table part is hidden before its first row arrives.
     fn changes_rows(&self, (table, stream): TablePart, switch: TableSwitch, one_writer: bool) -> bool {
         match switch {
-            TableSwitch::Begun { .. } => false,
-            TableSwitch::Shown { .. } => true,
-            TableSwitch::Hidden { .. } => !one_writer || self.shared.truncations().is_shown(table, stream),
+            TableSwitch::Started { .. } => false,
+            TableSwitch::Visible { .. } => true,
+            TableSwitch::Hidden { .. } => !one_writer || self.shared.truncations().is_visible(table, stream),
         }
     }
 
-    /// Whether the tablet's own WAL carries what a stream writes to a table: what readers here do not see, it does not.
+    /// Whether a stream's writes to a table go into the tablet's WAL. Writes to a hidden table part do not.
     fn is_in_wal(&self, (table, stream): TablePart) -> bool {
         self.keeps_wal() && !self.shared.truncations().is_hidden(table, stream)
     }
 
-    /// Deletes a branch's records and the chunks that they name.
-    pub(crate) fn forget(&mut self, step: &mut Step, id: BranchId, records: u32) -> Result {
+    /// Deletes a branch's provisional records and the chunks that they reference.
+    pub(crate) fn delete_branch(&mut self, step: &mut Step, id: BranchId, records: u32) -> Result {
         let branch = self.branches.get(id);
         let (adopts, rolled_back) = branch.map_or((true, false), |branch| (branch.adopts, branch.rolled_back));
-        // What stands in a run goes with the step.
-        let first_alone = u32::from(self.shared.runs().has(id));
-        for number in first_alone..records {
+        // A record that is in a run is removed when the step is written.
+        let first_standalone = u32::from(self.shared.runs().has(id));
+        for number in first_standalone..records {
             let key = keys::provisional(id, number);
-            // Only a record that adopts chunks says what else goes: where there is none, nothing need be read.
-            let value = if adopts { Some(self.store.get(Space::Undecided, &key)?.ok_or_else(missing)?) } else { None };
+            // Only a record that adopts chunks references other keys, so the records need not be read unless the branch has one.
+            let value = if adopts { Some(self.store.get(Space::Undecided, &key)?.ok_or_else(missing_record)?) } else { None };
             if let Some(value) = value
                 && let ProvisionalRecord::Adopted { connection, xid, chunks } =
                     decode("a provisional record", value.as_ref())?
@@ -152,83 +150,83 @@ impl<S: Store> TabletState<S> {
         Ok(())
     }
 
-    /// Turns a transaction's branches into versions. A branch that is gone was applied before.
-    fn commit(&mut self, mut applying: Applying<'_>, branches: &[BranchId], tablets: &[ReplicaTabletId]) -> Result {
-        let here = self.branches.among(branches);
-        if here.is_empty() {
+    /// Turns a transaction's branches into versions. A branch that no longer exists has already been applied.
+    fn commit(&mut self, mut applying: ApplyContext<'_>, branches: &[BranchId], tablets: &[ReplicaTabletId]) -> Result {
+        let present = self.branches.get_many(branches);
+        if present.is_empty() {
             return Ok(());
         }
-        if here.iter().any(|(_, branch)| branch.looks_back) {
+        if present.iter().any(|(_, branch)| branch.is_order_dependent) {
             applying.filling = Some(FillContext::default());
-            self.undo_part(applying.step, applying.time, &here)?;
-            self.finish(applying.step)?;
-            applying.step.part_of = here.iter().map(|(id, _)| *id).collect();
+            self.undo_partial(applying.step, applying.time, &present)?;
+            self.write_step(applying.step)?;
+            applying.step.in_progress = present.iter().map(|(id, _)| *id).collect();
         }
-        self.each_kept_write(&mut applying, &here, &|_, _| true)?;
+        self.apply_writes(&mut applying, &present, &|_, _| true)?;
         if planted(Bug::RecordsDeletedFirst) {
             let versions = std::mem::take(applying.step);
-            for (id, branch) in &here {
-                self.forget(applying.step, *id, branch.records)?;
+            for (id, branch) in &present {
+                self.delete_branch(applying.step, *id, branch.records)?;
             }
-            self.finish(applying.step)?;
+            self.write_step(applying.step)?;
             *applying.step = versions;
-            return self.finish(applying.step);
+            return self.write_step(applying.step);
         }
         if self.keeps_wal() {
             self.wal.commit(applying.step, WalTransaction::Decided(applying.transaction), applying.time, tablets)?;
             if applying.is_late {
-                self.wal_remove_late(&mut applying, &here)?;
+                self.wal_remove_late(&mut applying, &present)?;
             }
         }
-        // All of them in one step, with the end of the tablet's own WAL.
-        applying.step.part_of.clear();
-        for (id, branch) in &here {
+        // All branches are deleted in one step, which also advances the end of the tablet's WAL.
+        applying.step.in_progress.clear();
+        for (id, branch) in &present {
             if applying.filling.is_some() {
                 applying.step.batch.delete(Space::Undecided, keys::partly_applied(*id));
             }
-            self.forget(applying.step, *id, branch.records)?;
+            self.delete_branch(applying.step, *id, branch.records)?;
         }
-        if self.keeps_wal() { self.wal.end(applying.step) } else { Ok(()) }
+        if self.keeps_wal() { self.wal.advance_end(applying.step) } else { Ok(()) }
     }
 
-    /// Applies every write of a transaction that is `wanted`, but for those which a truncation after them takes back.
-    pub(crate) fn each_kept_write(
+    /// Applies the transaction's writes to the table parts that `is_included` selects, except those that a later truncation in the transaction removes.
+    pub(crate) fn apply_writes(
         &mut self,
-        applying: &mut Applying<'_>,
-        here: &[(BranchId, StoredBranch)],
-        wanted: &dyn Fn(&Self, TablePart) -> bool,
+        applying: &mut ApplyContext<'_>,
+        present: &[(BranchId, StoredBranch)],
+        is_included: &dyn Fn(&Self, TablePart) -> bool,
     ) -> Result {
         let shared = Arc::clone(&self.shared);
         let truncating: Vec<_> =
-            here.iter().enumerate().filter(|(_, (_, branch))| !branch.truncations.is_empty()).collect();
-        for (place, (id, branch)) in here.iter().enumerate() {
+            present.iter().enumerate().filter(|(_, (_, branch))| !branch.truncations.is_empty()).collect();
+        for (index, (id, branch)) in present.iter().enumerate() {
             applying.branch = *id;
-            // What a truncation of the same transaction and stream empties: up to it in this branch, all before it.
-            let later = truncating.iter().filter(|(at, (other, _))| *at > place && other.stream == id.stream);
-            let emptied_later: Vec<TableId> =
+            // A truncation removes the earlier writes of the same transaction and stream: those before it in its branch, and all those of earlier branches.
+            let later = truncating.iter().filter(|(other_index, (other, _))| *other_index > index && other.stream == id.stream);
+            let truncated_later: Vec<TableId> =
                 later.flat_map(|(_, (_, branch))| branch.truncations.iter().map(|(table, _)| *table)).collect();
             let mut number = 0;
             shared.each_write(*id, branch.records, &mut |write| {
-                let emptied = emptied_later.contains(&write.table)
+                let is_truncated = truncated_later.contains(&write.table)
                     || branch.truncations.iter().any(|&(table, before)| table == write.table && number < before);
                 number += 1;
-                if emptied || !wanted(self, (write.table, id.stream)) {
+                if is_truncated || !is_included(self, (write.table, id.stream)) {
                     return Ok(());
                 }
                 self.apply_write(applying, write)?;
-                if applying.step.batch.bytes >= APPLY_BYTES { self.finish(applying.step) } else { Ok(()) }
+                if applying.step.batch.bytes >= APPLY_BYTES { self.write_step(applying.step) } else { Ok(()) }
             })?;
         }
         Ok(())
     }
 
-    fn apply_write(&mut self, applying: &mut Applying<'_>, write: &StoredWrite<'_>) -> Result {
+    fn apply_write(&mut self, applying: &mut ApplyContext<'_>, write: &StoredWrite<'_>) -> Result {
         let stream = applying.branch.stream;
-        applying.number = self.number_beside_copy(write.table, applying.branch);
-        if applying.noted && (write.op.deletes() || matches!(write.op, StoredOp::Put(_) | StoredOp::Insert(_))) {
-            // What the transaction wrote of the row before waits for nothing any more.
-            let note = keys::unfilled(write.table, stream, applying.time, write.key.0);
-            applying.step.batch.delete(Space::Undecided, note);
+        applying.xid = self.xid_during_copy(write.table, applying.branch);
+        if applying.has_pending_fill && (write.op.is_delete() || matches!(write.op, StoredOp::Put(_) | StoredOp::Insert(_))) {
+            // This write supersedes any pending fill from the transaction's earlier writes to the row.
+            let pending_key = keys::pending_fill(write.table, stream, applying.time, write.key.0);
+            applying.step.batch.delete(Space::Undecided, pending_key);
             if let (Some(filling), StoredOp::Put(_) | StoredOp::Insert(_)) = (&mut applying.filling, write.op) {
                 filling.waiting.remove(&(stream, write.table, write.key.0.to_vec()));
             }
@@ -251,102 +249,102 @@ impl<S: Store> TabletState<S> {
             StoredOp::Delete | StoredOp::Remove(_) => (write, None),
         };
         if applying.filling.is_some() && row.is_none() {
-            self.finish(applying.step)?;
+            self.write_step(applying.step)?;
             self.remember_deleted(applying, write)?;
         }
         self.write_version(applying, write, row)
     }
 
-    /// The row of a write that leaves cells unchanged; `None` where it comes with a copy.
-    fn fill_applied(&mut self, applying: &mut Applying<'_>, write: &StoredWrite<'_>) -> Result<Option<Vec<u8>>> {
+    /// Returns the filled row of a write that leaves cells unchanged, or `None` if a copy will supply it.
+    fn fill_applied(&mut self, applying: &mut ApplyContext<'_>, write: &StoredWrite<'_>) -> Result<Option<Vec<u8>>> {
         let (stream, time) = (applying.branch.stream, applying.time);
-        if self.lookup().is_in_copy((write.table, stream), (time, applying.number)) {
+        if self.lookup().is_in_copy((write.table, stream), (time, applying.xid)) {
             return Ok(None);
         }
-        // What it is filled from may stand in the step that is not written yet.
-        self.finish(applying.step)?;
-        // With a common clock no copy comes by itself.
-        let lacking = if applying.one_writer { MissingColumn::Copied } else { MissingColumn::Refused };
+        // The row to fill from may be in the step that has not been written yet.
+        self.write_step(applying.step)?;
+        // With a common clock, no recopy starts automatically.
+        let on_missing = if applying.one_writer { MissingColumn::AwaitCopy } else { MissingColumn::Reject };
         if !applying.one_writer
             && let Some(row) = self.lookup().fill_from_other_stream(time, stream, write)?
         {
             return Ok(Some(row));
         }
-        let found = self.lookup().fill_for_readers(lacking, time, applying.filling.as_ref(), stream, write)?;
-        if found.as_ref().is_none_or(|found| !found.settled) {
-            applying.noted = true;
+        let found = self.lookup().fill_for_readers(on_missing, time, applying.filling.as_ref(), stream, write)?;
+        if found.as_ref().is_none_or(|found| !found.is_final) {
+            applying.has_pending_fill = true;
             let filled_from = found.as_ref().map_or(time, |found| found.from);
-            self.note_unfilled(applying, filled_from, write)?;
+            self.record_pending_fill(applying, filled_from, write)?;
         }
-        if let (Some(filling), Some(FilledRow { settled: true, .. })) = (&mut applying.filling, &found) {
-            // Another row had the key before, within the transaction.
+        if let (Some(filling), Some(FilledRow { is_final: true, .. })) = (&mut applying.filling, &found) {
+            // A different row had this key earlier in the transaction.
             filling.waiting.remove(&(stream, write.table, write.key.0.to_vec()));
         }
         Ok(found.map(|found| found.row))
     }
 
-    fn apply_truncation(&mut self, applying: &mut Applying<'_>, write: &StoredWrite<'_>) -> Result {
-        let &mut Applying { time, position, number, branch: BranchId { stream, .. }, .. } = applying;
-        let truncation = Truncation { time, position, number };
-        self.writers.forget(&mut applying.step.batch, stream, |(table, _)| *table == write.table);
+    fn apply_truncation(&mut self, applying: &mut ApplyContext<'_>, write: &StoredWrite<'_>) -> Result {
+        let &mut ApplyContext { time, position, xid, branch: BranchId { stream, .. }, .. } = applying;
+        let truncation = Truncation { time, position, xid };
+        self.writers.clear_keys(&mut applying.step.batch, stream, |(table, _)| *table == write.table);
         if self.is_in_wal((write.table, stream)) {
             self.wal_truncate(applying, write, truncation)?;
         }
-        let value = if number == 0 { Vec::new() } else { encode(&number)? };
+        let value = if xid == 0 { Vec::new() } else { encode(&xid)? };
         applying.step.batch.put(Space::Undecided, keys::truncation(write.table, stream, truncation), value);
         applying.step.truncations.push((write.table, stream, truncation));
         Ok(())
     }
 
-    /// A row becomes a version, or its delete does.
-    fn write_version(&mut self, applying: &mut Applying<'_>, write: &StoredWrite<'_>, row: Option<Raw<'_>>) -> Result {
-        let &mut Applying { transaction, time, position, number, several_streams, one_writer, .. } = applying;
+    /// Writes the version for a put or a delete.
+    fn write_version(&mut self, applying: &mut ApplyContext<'_>, write: &StoredWrite<'_>, row: Option<Raw<'_>>) -> Result {
+        let &mut ApplyContext { transaction, time, position, xid, several_streams, one_writer, .. } = applying;
         let stream = applying.branch.stream;
-        let (several_writers, is_news) =
-            if one_writer { self.writers.note(&mut applying.step.batch, write.table, stream) } else { (false, false) };
-        if several_writers && is_news {
-            // Nobody has looked at what the other stream wrote in this step.
-            self.finish(applying.step)?;
+        let (several_writers, is_new_writer) =
+            if one_writer { self.writers.register(&mut applying.step.batch, write.table, stream) } else { (false, false) };
+        if several_writers && is_new_writer {
+            // The other stream's writes in this step were not tracked, so they must be in the store for the lookup.
+            self.write_step(applying.step)?;
         }
-        let verdict = if several_writers {
+        let effect = if several_writers {
             let lookup = Lookup::new(&self.shared, &self.copies, &self.schemas);
-            self.writers.judge(&lookup, applying, write, row.is_none())?
+            self.writers.evaluate(&lookup, applying, write, row.is_none())?
         } else {
-            WriteEffect::Counts
+            WriteEffect::Normal
         };
-        if self.lookup().is_in_copy((write.table, stream), (time, number)) {
-            // Its row is among the copied ones, or gone there.
-            if matches!(verdict, WriteEffect::Beside(_)) {
+        if self.lookup().is_in_copy((write.table, stream), (time, xid)) {
+            // The copy already reflects this write: it contains the row, or lacks it.
+            if matches!(effect, WriteEffect::KeepsOther(_)) {
                 return Ok(());
             }
             if several_writers && row.is_some() {
-                self.stand_in_copy(applying, stream, write)?;
+                self.reinsert_copied_row(applying, stream, write)?;
             }
         } else {
             let key = keys::version(write.table, write.key.0, time, stream);
-            applying.step.batch.put(Space::Versions, key, encode(&StoredVersion { position, row, number })?);
-            self.collection.count_version();
+            applying.step.batch.put(Space::Versions, key, encode(&StoredVersion { position, row, xid })?);
+            self.gc.count_version();
             if one_writer && row.is_none() {
-                self.keep_in_copies(applying, write)?;
+                self.protect_copied_rows(applying, write)?;
             }
         }
-        if let WriteEffect::Beside(other) = verdict {
-            return self.put_anew(applying, other, write);
+        if let WriteEffect::KeepsOther(other) = effect {
+            return self.reinsert_other_row(applying, other, write);
         }
         if !self.is_in_wal((write.table, stream)) {
             return Ok(());
         }
-        applying.is_late |= !one_writer && row.is_some() && self.is_emptied_above(applying, write);
+        applying.is_late |= !one_writer && row.is_some() && self.is_truncated_later(applying, write);
         if several_streams && row.is_none() {
-            self.finish(applying.step)?;
-            if self.is_beaten(time, stream, write)? {
+            self.write_step(applying.step)?;
+            if self.is_delete_overridden(time, stream, write)? {
                 return Ok(());
             }
         }
         self.wal.write(applying.step, &self.schemas, WalTransaction::Decided(transaction), write, row)
     }
 
-    fn remember_deleted(&self, applying: &mut Applying<'_>, write: &StoredWrite<'_>) -> Result {
+    fn remember_deleted(&self, applying: &mut ApplyContext<'_>, write: &StoredWrite<'_>) -> Result {
         let stream = applying.branch.stream;
         let key = keys::version(write.table, write.key.0, applying.time, stream);
         let (Some(filling), Some(value)) = (&mut applying.filling, self.store.get(Space::Versions, &key)?) else {
@@ -359,9 +357,8 @@ impl<S: Store> TabletState<S> {
         Ok(())
     }
 
-    /// Takes back what a crash left of a transaction that looks back: those versions could be taken for earlier writes of
-    /// the transaction.
-    fn undo_part(&mut self, step: &mut Step, time: HybridTime, branches: &[(BranchId, StoredBranch)]) -> Result {
+    /// Undoes the versions that a crash left of an order-dependent transaction, because they could be mistaken for its earlier writes.
+    fn undo_partial(&mut self, step: &mut Step, time: HybridTime, branches: &[(BranchId, StoredBranch)]) -> Result {
         let mut partly = Vec::new();
         for (id, branch) in branches {
             if self.store.get(Space::Undecided, &keys::partly_applied(*id))?.is_some() {
@@ -371,43 +368,43 @@ impl<S: Store> TabletState<S> {
         self.undo_writes(step, time, &partly, &|_, _| true)
     }
 
-    /// Takes back every version of these branches of what is `wanted`.
+    /// Deletes the versions that these branches wrote to the table parts that `is_included` selects.
     pub(crate) fn undo_writes(
         &mut self,
         step: &mut Step,
         time: HybridTime,
         branches: &[(BranchId, StoredBranch)],
-        wanted: &dyn Fn(&Self, TablePart) -> bool,
+        is_included: &dyn Fn(&Self, TablePart) -> bool,
     ) -> Result {
         let shared = Arc::clone(&self.shared);
         for (id, branch) in branches {
             shared.each_write(*id, branch.records, &mut |write| {
-                if !wanted(self, (write.table, id.stream)) {
+                if !is_included(self, (write.table, id.stream)) {
                     return Ok(());
                 }
-                if write.op.deletes() && Key::is_content(write.key.0) {
+                if write.op.is_delete() && Key::is_content(write.key.0) {
                     self.undo_removals(step, time, id.stream, write)?;
                 } else if !matches!(write.op, StoredOp::Truncate) {
                     let key = keys::version(write.table, write.key.0, time, id.stream);
                     step.batch.delete(Space::Versions, key);
                 }
-                if step.batch.bytes >= APPLY_BYTES { self.finish(step) } else { Ok(()) }
+                if step.batch.bytes >= APPLY_BYTES { self.write_step(step) } else { Ok(()) }
             })?;
         }
-        self.finish(step)
+        self.write_step(step)
     }
 }
 
-/// Refuses work outside of what the batch says it covers.
+/// Rejects decisions outside the range of positions that the batch covers.
 fn check_positions(batch: &ApplyBatch) -> Result {
-    let mut before = batch.follows.next();
+    let mut min_position = batch.follows.next();
     for Decided { position, .. } in &batch.work {
-        if *position < before || *position > batch.through {
+        if *position < min_position || *position > batch.through {
             return Err(TabletError::Refused(
-                format!("malformed batch: a decision at {position} between {before} and {}", batch.through).into(),
+                format!("malformed batch: a decision at {position} between {min_position} and {}", batch.through).into(),
             ));
         }
-        before = *position;
+        min_position = *position;
     }
     if batch.through < batch.follows {
         return Err(TabletError::Refused(format!("malformed batch: it moves from {} back", batch.follows).into()));

@@ -1,9 +1,8 @@
-//! Filling a row before it is stored: its key changed, and the cells that did not are those of its old key's newest
-//! earlier write, decided or not (see [`FillRequest`]).
+//! Filling a row whose key changed, before it is stored. Its unchanged cells come from the newest earlier write of its old key, decided or not (see [`FillRequest`]).
 
 use crate::record::{Cell, HybridTime, Row, TableId};
 use crate::tablet::engine::parts::chunks::{StreamedTransaction, each_in_chunk};
-use crate::tablet::engine::parts::fill::not_here;
+use crate::tablet::engine::parts::fill::missing_row;
 use crate::tablet::engine::parts::keyspace::check_key;
 use crate::tablet::engine::parts::lookup::LookupView;
 use crate::tablet::engine::parts::schemas::MissingColumn;
@@ -12,85 +11,84 @@ use crate::tablet::format::{StoredOp, StoredWrite, decode_row};
 use crate::tablet::store::Store;
 use crate::tablet::{FillRequest, Result, TabletError};
 
-/// What a run of writes, from its first to its last, makes of one key.
+/// The net effect of a sequence of writes on one key.
 enum KeyEffect {
-    /// It does not write it.
-    Nothing,
-    /// The newest row, perhaps with cells that the run itself leaves unchanged.
+    /// The key was not written.
+    Untouched,
+    /// The newest row, which may itself have unchanged cells.
     Row(Row),
-    /// The key is gone.
-    Gone,
+    /// The key was deleted.
+    Deleted,
 }
 
 impl<S: Store> TabletState<S> {
     pub(crate) fn fill_moved_row(&mut self, request: FillRequest) -> Result<Row> {
         self.fencing.admit(&self.store, request.owner, (request.stream, request.puller))?;
         check_key(&request.from)?;
-        self.schemas.learn(&self.store, &request.schemas)?;
+        self.schemas.register(&self.store, &request.schemas)?;
         let FillRequest { stream, connection, xid, rolled_back, upto, table, from, mut row, .. } = request;
-        let missing = || not_here(stream, table, &from.0);
+        let missing = || missing_row(stream, table, &from.0);
         let part = (table, stream);
         let view = self.lookup().view(part);
-        let numbered = self.copies.get(part).is_some_and(|copying| copying.numbered);
-        let is_copied = |state: &Self, number| numbered && state.lookup().is_in_copy(part, (HybridTime::MAX, number));
+        let tracks_xids = self.copies.get(part).is_some_and(|copying| copying.tracks_xids);
+        let is_copied = |state: &Self, branch_xid| tracks_xids && state.lookup().is_in_copy(part, (HybridTime::MAX, branch_xid));
         if is_copied(self, xid) {
-            // The copy has the row under its new key, and it is taken from there.
+            // The copy contains the row under its new key, and will supply it.
             return Ok(row);
         }
-        if self.shared.truncations().is_behind(table, stream) && self.copies.get(part).is_none() {
+        if self.shared.truncations().has_newer_copy(table, stream) && self.copies.get(part).is_none() {
             return Err(TabletError::Indeterminate(
                 format!("rows of a copy of table {table} are here, and the log up to its beginning is not heard yet")
                     .into(),
             ));
         }
-        let found = self.staged_row((stream, connection, xid), &rolled_back, table, &from.0)?;
-        if self.fill_from(table, &mut row, found)?.ok_or_else(missing)? {
+        let effect = self.staged_row((stream, connection, xid), &rolled_back, table, &from.0)?;
+        if self.fill_from(table, &mut row, effect)?.ok_or_else(missing)? {
             return Ok(row);
         }
         for branch in self.conflicts.writers_before(&self.shared, &self.branches, (stream, upto), table, &from.0)? {
-            let Some(held) = self.branches.get(branch).filter(|held| !held.rolled_back) else { continue };
-            let records = held.records;
-            if is_copied(self, held.number) {
+            let Some(stored) = self.branches.get(branch).filter(|held| !held.rolled_back) else { continue };
+            let records = stored.records;
+            if is_copied(self, stored.xid) {
                 continue;
             }
-            let mut found = KeyEffect::Nothing;
-            self.shared.each_write(branch, records, &mut |write| self.follow(&mut found, table, &from.0, write))?;
-            if self.fill_from(table, &mut row, found)?.ok_or_else(missing)? {
+            let mut effect = KeyEffect::Untouched;
+            self.shared.each_write(branch, records, &mut |write| self.accumulate(&mut effect, table, &from.0, write))?;
+            if self.fill_from(table, &mut row, effect)?.ok_or_else(missing)? {
                 return Ok(row);
             }
         }
-        if view == LookupView::Shown
-            && let Some(shown) = self.lookup().newest_write(view, HybridTime::MAX, None, part, &from.0)?
+        if view == LookupView::Visible
+            && let Some(visible) = self.lookup().newest_write(view, HybridTime::MAX, None, part, &from.0)?
         {
             let mut filled = row.clone();
-            let whole =
-                self.schemas.fill_cells(table, &mut filled, &decode_row(&shown.row)?, MissingColumn::Refused).is_ok();
-            if whole && !filled.cells.contains(&Cell::Unchanged) {
+            let is_filled =
+                self.schemas.fill_cells(table, &mut filled, &decode_row(&visible.row)?, MissingColumn::Reject).is_ok();
+            if is_filled && !filled.cells.contains(&Cell::Unchanged) {
                 return Ok(filled);
             }
         }
         let earlier = self.lookup().newest_write(LookupView::Copy, HybridTime::MAX, None, part, &from.0)?;
-        let settled = match &earlier {
-            Some(earlier) => self.lookup().is_settled(part, &from.0, earlier.time)?,
+        let is_final = match &earlier {
+            Some(earlier) => self.lookup().is_final(part, &from.0, earlier.time)?,
             None => false,
         };
-        if !settled && self.copies.is_partial(part) {
-            // The copy goes on by itself, so the row only has to be asked for again.
+        if !is_final && self.copies.is_partial(part) {
+            // The copy makes progress independently, so the caller only has to retry.
             return Err(TabletError::Indeterminate(format!(
                 "a row that stream {stream} moved leaves cells unchanged, and the row that they are to be taken from comes \
                  with the copy of table {table}, which runs"
             ).into()));
         }
         let Some(earlier) = earlier else {
-            // Nothing is seen of the table before a copy that has not begun yet or is complete: it has the row under its
-            // new key. So what is unchanged is left so, and taken from there.
-            return if self.lookup().may_come(part) { Ok(row) } else { Err(missing()) };
+            // The table is not visible until a copy that has either not started or is complete. That copy contains the row under its new key, so the unchanged cells are left for it to supply.
+            return if self.lookup().expects_copy(part) { Ok(row) } else { Err(missing()) };
         };
-        self.schemas.fill_cells(table, &mut row, &decode_row(&earlier.row)?, MissingColumn::Refused)?;
+        self.schemas.fill_cells(table, &mut row, &decode_row(&earlier.row)?, MissingColumn::Reject)?;
         if row.cells.contains(&Cell::Unchanged) { Err(missing()) } else { Ok(row) }
     }
 
-    /// What the chunks of a transaction that has not ended make of a key.
+    /// Returns the net effect of an open transaction's chunks on a key.
     fn staged_row(
         &mut self,
         id: StreamedTransaction,
@@ -98,27 +96,27 @@ impl<S: Store> TabletState<S> {
         table: TableId,
         key: &[u8],
     ) -> Result<KeyEffect> {
-        let mut found = KeyEffect::Nothing;
-        for number in self.chunks.that_wrote(&self.store, id, rolled_back, table, key)? {
-            each_in_chunk(&self.store, id, number, &mut |write| self.follow(&mut found, table, key, write))?;
+        let mut effect = KeyEffect::Untouched;
+        for number in self.chunks.chunks_writing(&self.store, id, rolled_back, table, key)? {
+            each_in_chunk(&self.store, id, number, &mut |write| self.accumulate(&mut effect, table, key, write))?;
         }
-        Ok(found)
+        Ok(effect)
     }
 
-    /// One more write of the run.
-    fn follow(&self, found: &mut KeyEffect, table: TableId, key: &[u8], write: &StoredWrite<'_>) -> Result {
+    /// Applies one more write to the net effect.
+    fn accumulate(&self, effect: &mut KeyEffect, table: TableId, key: &[u8], write: &StoredWrite<'_>) -> Result {
         if write.table != table {
             return Ok(());
         }
-        *found = match write.op {
-            StoredOp::Truncate => KeyEffect::Gone,
+        *effect = match write.op {
+            StoredOp::Truncate => KeyEffect::Deleted,
             _ if write.key.0 != key => return Ok(()),
-            StoredOp::Delete | StoredOp::Remove(_) => KeyEffect::Gone,
+            StoredOp::Delete | StoredOp::Remove(_) => KeyEffect::Deleted,
             StoredOp::Put(row) | StoredOp::Insert(row) => KeyEffect::Row(decode_row(row.0)?),
             StoredOp::Fill { row, from: None } => {
                 let mut row = decode_row(row.0)?;
-                if let KeyEffect::Row(base) = found {
-                    self.schemas.fill_cells(table, &mut row, base, MissingColumn::Refused)?;
+                if let KeyEffect::Row(base) = effect {
+                    self.schemas.fill_cells(table, &mut row, base, MissingColumn::Reject)?;
                 }
                 KeyEffect::Row(row)
             }
@@ -133,12 +131,12 @@ impl<S: Store> TabletState<S> {
         Ok(())
     }
 
-    /// Fills what is still unchanged; whether nothing is left, `None` where there is nothing to fill from.
-    fn fill_from(&self, table: TableId, row: &mut Row, found: KeyEffect) -> Result<Option<bool>> {
-        match found {
-            KeyEffect::Nothing => return Ok(Some(false)),
-            KeyEffect::Row(base) => self.schemas.fill_cells(table, row, &base, MissingColumn::Refused)?,
-            KeyEffect::Gone => return Ok(None),
+    /// Fills the cells that are still unchanged. Returns whether all are filled now, or `None` if the row to fill from was deleted.
+    fn fill_from(&self, table: TableId, row: &mut Row, effect: KeyEffect) -> Result<Option<bool>> {
+        match effect {
+            KeyEffect::Untouched => return Ok(Some(false)),
+            KeyEffect::Row(base) => self.schemas.fill_cells(table, row, &base, MissingColumn::Reject)?,
+            KeyEffect::Deleted => return Ok(None),
         }
         Ok(Some(!row.cells.contains(&Cell::Unchanged)))
     }

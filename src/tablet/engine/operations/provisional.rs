@@ -5,34 +5,34 @@ use crate::record::{BranchId, OpId, WriteOp};
 use crate::tablet::engine::parts::keyspace::check_keys;
 use crate::tablet::engine::parts::runs::{Run, RunBuilder};
 use crate::tablet::engine::state::TabletState;
-use crate::tablet::format::{Mark, ProvisionalRecord, encode, encoded_rows, stored_writes};
+use crate::tablet::format::{Watermark, ProvisionalRecord, encode, encoded_rows, stored_writes};
 use crate::tablet::store::{Space, Store, StoreBatch};
 use crate::tablet::{BranchWrites, ChunkBatch, DropChunks, ProvisionalBatch, Result, Stored, TabletError, keys};
 
 impl<S: Store> TabletState<S> {
     pub(crate) fn write_provisional(&mut self, batch: ProvisionalBatch) -> Result<Stored> {
-        let held = self.fencing.admit(&self.store, batch.owner, (batch.stream, batch.puller))?;
-        let taken = planted(Bug::TabletTakesAgain) && batch.follows < held.stored;
-        if held.stored != batch.follows && !taken {
-            return Err(TabletError::OutOfOrder { held: held.stored, follows: batch.follows });
+        let current = self.fencing.admit(&self.store, batch.owner, (batch.stream, batch.puller))?;
+        let accepts_duplicate = planted(Bug::TabletTakesAgain) && batch.follows < current.stored;
+        if current.stored != batch.follows && !accepts_duplicate {
+            return Err(TabletError::OutOfOrder { stored: current.stored, follows: batch.follows });
         }
         self.writers.check(&self.schemas, batch.stream)?;
         self.removals.check(&self.lookup(), batch.stream)?;
         let mut changes = StoreBatch::default();
-        self.schemas.learn(&self.store, &batch.schemas)?;
+        self.schemas.register(&self.store, &batch.schemas)?;
         self.check(&batch)?;
-        let asked = batch.report_conflicts || self.conflicts.are_known();
+        let tracks_conflicts = batch.report_conflicts || self.conflicts.is_indexed();
         let mut written: Vec<(BranchId, u32)> = Vec::new();
-        let mut gathered = RunBuilder::default();
+        let mut run_builder = RunBuilder::default();
         for part in batch.branches {
             let id = part.branch;
             let begins_here = id.opened > batch.follows && id.opened <= batch.upto;
-            let gathered = Some(&mut gathered).filter(|_| begins_here);
-            let (first_record, records) = self.write_branch(part, batch.follows, gathered, &mut changes)?;
+            let run_builder = Some(&mut run_builder).filter(|_| begins_here);
+            let (first_record, records) = self.write_branch(part, batch.follows, run_builder, &mut changes)?;
             if records > 1 {
-                self.shared.runs().continues(id);
+                self.shared.runs().mark_continued(id);
             }
-            if asked && records > first_record {
+            if tracks_conflicts && records > first_record {
                 written.push((id, first_record));
             }
         }
@@ -42,41 +42,40 @@ impl<S: Store> TabletState<S> {
                 changes.put(Space::Undecided, keys::rolled_back(id), Vec::new());
             }
         }
-        let mark = Mark { stored: batch.upto, puller: held.puller };
+        let watermark = Watermark { stored: batch.upto, puller: current.puller };
         if planted(Bug::MarkBeforeData) {
             let mut first = StoreBatch::default();
-            first.put(Space::Undecided, keys::mark(batch.stream), encode(&mark)?);
+            first.put(Space::Undecided, keys::watermark(batch.stream), encode(&watermark)?);
             self.store.write(first)?;
         }
-        changes.put(Space::Undecided, keys::mark(batch.stream), encode(&mark)?);
-        let new_runs = gathered.write(batch.stream, &mut changes)?;
+        changes.put(Space::Undecided, keys::watermark(batch.stream), encode(&watermark)?);
+        let new_runs = run_builder.write(batch.stream, &mut changes)?;
         self.write_with_runs(changes, new_runs)?;
-        self.fencing.stored(batch.stream, mark);
-        let conflicts = if asked { self.conflicts.of(&self.shared, &self.branches, &written)? } else { Vec::new() };
-        Ok(Stored { mark: batch.upto, conflicts })
+        self.fencing.set_watermark(batch.stream, watermark);
+        let conflicts = if tracks_conflicts { self.conflicts.find(&self.shared, &self.branches, &written)? } else { Vec::new() };
+        Ok(Stored { watermark: batch.upto, conflicts })
     }
 
     pub(crate) fn write_with_runs(&self, mut changes: StoreBatch, new_runs: Vec<(BranchId, Run)>) -> Result {
-        let dissolved = self.shared.runs().make_room(self.store.run_bytes_in_memory(), &mut changes)?;
+        let dissolved = self.shared.runs().evict(self.store.run_bytes_in_memory(), &mut changes)?;
         self.store.write(changes)?;
         self.shared.runs().written(new_runs, dissolved);
         Ok(())
     }
 
-    /// Adds what a batch brings of a branch: its small first record to those that are gathered for runs, everything else under
-    /// keys of its own. Answers how many records it had, and has now.
+    /// Adds one branch's writes to `changes`. A small first record goes to the run builder, and every other record gets its own key. Returns the branch's record count before and after.
     fn write_branch(
         &mut self,
-        BranchWrites { branch: id, number, mut writes, adopt }: BranchWrites,
+        BranchWrites { branch: id, xid: number, mut writes, adopt }: BranchWrites,
         follows: OpId,
-        gathered: Option<&mut RunBuilder>,
+        run_builder: Option<&mut RunBuilder>,
         changes: &mut StoreBatch,
     ) -> Result<(u32, u32)> {
         writes.retain(|write| write.at > follows);
         let chunks = &mut self.chunks;
         self.branches.change(id, |branch| {
             let first_record = branch.records;
-            branch.number = adopt.as_ref().map_or(number, |adopt| adopt.xid);
+            branch.xid = adopt.as_ref().map_or(number, |adopt| adopt.xid);
             if let Some(adopt) = &adopt
                 && let Some(record) = chunks.adopt(id.stream, adopt, branch, changes)
             {
@@ -87,12 +86,12 @@ impl<S: Store> TabletState<S> {
                 let rows = encoded_rows(&mut writes)?;
                 let stored = stored_writes(&writes, &rows);
                 branch.count(&stored);
-                let record = match branch.number {
+                let record = match branch.xid {
                     0 => ProvisionalRecord::Writes(stored),
-                    number => ProvisionalRecord::Numbered(number, stored),
+                    xid => ProvisionalRecord::WithXid(xid, stored),
                 };
-                let in_run = match gathered {
-                    Some(gathered) if branch.records == 0 => gathered.take(id.opened, &record)?,
+                let in_run = match run_builder {
+                    Some(run_builder) if branch.records == 0 => run_builder.try_add(id.opened, &record)?,
                     _ => None,
                 };
                 branch.bytes += match in_run {
@@ -114,7 +113,7 @@ impl<S: Store> TabletState<S> {
         self.fencing.admit(&self.store, chunk.owner, (chunk.stream, chunk.puller))?;
         check_keys(chunk.writes.iter().map(|write| (&write.key, &write.op)))?;
         self.chunks.check_next(&chunk)?;
-        self.schemas.learn(&self.store, &chunk.schemas)?;
+        self.schemas.register(&self.store, &chunk.schemas)?;
         self.chunks.stage(&self.store, chunk)
     }
 
@@ -126,7 +125,7 @@ impl<S: Store> TabletState<S> {
     }
 
     fn check(&self, batch: &ProvisionalBatch) -> Result {
-        let malformed = |why: String| Err(TabletError::Refused(format!("malformed batch: {why}").into()));
+        let malformed = |reason: String| Err(TabletError::Refused(format!("malformed batch: {reason}").into()));
         if batch.upto < batch.follows {
             return malformed(format!("it moves from {} back to {}", batch.follows, batch.upto));
         }
@@ -142,7 +141,7 @@ impl<S: Store> TabletState<S> {
                     WriteOp::Put { row, .. } | WriteOp::Remove(row) => Some(row.schema_version),
                     WriteOp::Delete | WriteOp::Truncate => None,
                 };
-                // The tablet's own WAL could not say what its rows are.
+                // Without the schema, the tablet's WAL could not describe the rows.
                 if self.options.wal && self.schemas.get(write.table, version).is_none() {
                     let table = write.table;
                     return Err(TabletError::Refused(

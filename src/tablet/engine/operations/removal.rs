@@ -1,62 +1,58 @@
-//! Removing one of several identical rows: a delete that names a content and no row (see [`crate::record::Key::of_content`]).
+//! Removing one of several identical rows: a delete that identifies the contents but no particular row (see [`crate::record::Key::of_content`]).
 //!
-//! Which row goes is settled when the transaction is applied, in the order of commits: the first in key order that is
-//! there, so the oldest. From then on it is an ordinary version of that key. A crash in the middle of a transaction takes
-//! back what it removed ([`TabletState::undo_removals`]), so that doing it again removes as many rows and no more.
+//! The row is chosen when the transaction is applied, in commit order: the first existing one in key order, which is the oldest. The delete then becomes an ordinary version of that key. After a crash in the middle of a transaction, its removals are undone ([`TabletState::undo_removals`]), so that redoing it removes no extra rows.
 //!
-//! A removal that finds no row is **owed**, durably:
+//! A removal that finds no row is durably recorded as **pending**:
 //!
-//! * while a copy of the table is on its way, every removal is, because the row may be one of those that come. When the
-//!   last of them is here, what is owed is settled in the order of time, each by a row that was there then;
-//! * otherwise the replica lacks a row that its source had. The source would lack a counterpart for ever, so nothing more
-//!   is taken from that stream until the table is copied anew.
+//! * While a copy of the table is in progress, every removal is pending, because the row may still arrive. When the copy is complete, the pending removals are resolved in time order, each with a row that existed at its time.
+//! * Otherwise the replica lacks a row that its source had, and would differ from it forever. Nothing more is accepted from that stream until the table is recopied.
 
 use crate::planted::{Bug, planted};
 use crate::record::{HybridTime, SourceTabletId};
 use crate::tablet::engine::parts::copies::TablePart;
 use crate::tablet::engine::parts::keyspace::{damaged, version_key};
 use crate::tablet::engine::parts::lookup::Lookup;
-use crate::tablet::engine::parts::step::{Applying, Step};
+use crate::tablet::engine::parts::step::{ApplyContext, Step};
 use crate::tablet::engine::state::TabletState;
-use crate::tablet::format::{Owed, StoredVersion, StoredWrite, decode, encode};
+use crate::tablet::format::{PendingRemoval, StoredVersion, StoredWrite, decode, encode};
 use crate::tablet::store::{Read, Space, Store};
 use crate::tablet::{Result, keys};
 
 impl<S: Store> TabletState<S> {
-    /// The key of the row that a removal takes; `None` where there is none yet, or nothing is seen of the table.
+    /// Returns the key of the row to remove, or `None` if there is none yet or the table part is hidden.
     pub(crate) fn remove_one(
         &mut self,
-        applying: &mut Applying<'_>,
+        applying: &mut ApplyContext<'_>,
         write: &StoredWrite<'_>,
     ) -> Result<Option<Vec<u8>>> {
         let (table, stream, content) = (write.table, applying.branch.stream, write.key.0);
-        let number = applying.number;
-        if self.lookup().is_in_copy((table, stream), (applying.time, number)) {
+        let xid = applying.xid;
+        if self.lookup().is_in_copy((table, stream), (applying.time, xid)) {
             return Ok(None);
         }
-        // The row may stand in the step that is not written yet.
-        self.finish(applying.step)?;
+        // The row may be in the step that has not been written yet.
+        self.write_step(applying.step)?;
         let copying = self.copies.get((table, stream));
         if copying.is_none() && self.shared.truncations().is_hidden(table, stream) {
             return Ok(None);
         }
         let lookup = Lookup::new(&self.shared, &self.copies, &self.schemas);
         if copying.is_none_or(|copying| copying.complete)
-            && let Some(found) = self.removals.standing(&lookup, (table, stream), content, applying.time)?
+            && let Some(found) = self.removals.find_live_row(&lookup, (table, stream), content, applying.time)?
         {
             return Ok(Some(found));
         }
         if planted(Bug::NothingIsOwed) {
             return Ok(None);
         }
-        let key = keys::owed((table, stream), applying.time, content, applying.owed);
-        applying.owed += 1;
-        applying.step.batch.put(Space::Undecided, key, encode(&Owed { position: applying.position, number })?);
-        self.removals.owe((table, stream));
+        let key = keys::pending_removal((table, stream), applying.time, content, applying.pending_removals);
+        applying.pending_removals += 1;
+        applying.step.batch.put(Space::Undecided, key, encode(&PendingRemoval { position: applying.position, xid })?);
+        self.removals.add_pending((table, stream));
         Ok(None)
     }
 
-    /// Takes back what a crash left of a removal.
+    /// Undoes what a crash left of a removal.
     pub(crate) fn undo_removals(
         &mut self,
         step: &mut Step,
@@ -77,33 +73,33 @@ impl<S: Store> TabletState<S> {
                 step.batch.delete(Space::Versions, key.as_ref().to_vec());
             }
         }
-        let (from, below) = keys::owed_of((table, stream), time, content);
-        self.removals.forget(&store, &mut step.batch, (table, stream), &from, &below)?;
-        // Several removals of one content take back the same: they must not count it twice.
-        self.finish(step)
+        let (from, below) = keys::pending_removals_of((table, stream), time, content);
+        self.removals.discard_range(&store, &mut step.batch, (table, stream), &from, &below)?;
+        // Several removals of the same contents undo the same entries, which must not be counted twice.
+        self.write_step(step)
     }
 
-    /// Every row of a copy is here: settles what is owed, oldest first.
-    pub(crate) fn settle_owed(&mut self, step: &mut Step, part: TablePart) -> Result {
-        if !self.removals.owes(part) {
+    /// Resolves the pending removals, oldest first, once all rows of a copy have arrived.
+    pub(crate) fn resolve_removals(&mut self, step: &mut Step, part: TablePart) -> Result {
+        if !self.removals.has_pending(part) {
             return Ok(());
         }
-        let (from, below) = keys::all_owed(part);
+        let (from, below) = keys::pending_removal_bounds(part);
         let store = self.store.clone();
         for entry in store.scan(Space::Undecided, &from, &below) {
-            let (owed, value) = entry?;
-            let Owed { position, number } = decode("a removal that is owed", value.as_ref())?;
-            let (time, content) = keys::parse_owed(owed.as_ref()).ok_or_else(|| damaged("removal's"))?;
-            self.finish(step)?;
-            // What the copy's snapshot sees is not among its rows.
+            let (pending_key, value) = entry?;
+            let PendingRemoval { position, xid: number } = decode("a removal that is owed", value.as_ref())?;
+            let (time, content) = keys::parse_pending_removal(pending_key.as_ref()).ok_or_else(|| damaged("removal's"))?;
+            self.write_step(step)?;
+            // If the copy's snapshot includes the removal, the row is not among the copied rows.
             if !self.lookup().is_in_copy(part, (time, number)) {
                 let lookup = Lookup::new(&self.shared, &self.copies, &self.schemas);
-                let Some(key) = self.removals.standing(&lookup, part, content, time)? else { continue };
-                let version = StoredVersion { position, row: None, number };
+                let Some(key) = self.removals.find_live_row(&lookup, part, content, time)? else { continue };
+                let version = StoredVersion { position, row: None, xid: number };
                 step.batch.put(Space::Versions, keys::version(part.0, &key, time, part.1), encode(&version)?);
             }
-            step.batch.delete(Space::Undecided, owed.as_ref().to_vec());
-            self.removals.settled_one(part);
+            step.batch.delete(Space::Undecided, pending_key.as_ref().to_vec());
+            self.removals.resolve_one(part);
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! The tablet's rows as a copy for a next replica, and where that one's stream begins.
+//! Serving the tablet's rows as a copy to a downstream replica, and choosing where that replica's stream starts.
 
 use crate::coordinator::ReadPoint;
 use crate::proto::cdc::{GetRowsRequest, GetRowsResponse, KeyedRow, Schema, SubscribeResponse};
@@ -11,37 +11,36 @@ use crate::tablet::engine::state::TabletState;
 use crate::tablet::store::Store;
 use crate::tablet::{ReadRequest, Result, TabletError};
 
-/// How a request for rows is answered.
-pub(crate) enum Served {
+/// The plan for responding to a request for rows.
+pub(crate) enum RowsPlan {
     Schemas(Vec<Schema>),
     Page(TableSchema, ReadRequest),
 }
 
 impl<S: Store> TabletState<S> {
-    /// Whether a new reader cannot do with the WAL alone. Of tables of one's own it could, but another tablet may make it copy, at a
-    /// time whose versions are gone here.
+    /// Whether a new reader needs a copy in addition to the WAL. For local tables the WAL would suffice, but another tablet may force the reader to copy, at a time whose versions this tablet has garbage-collected.
     pub(crate) fn needs_copy(&self) -> bool {
         !self.options.wal || self.shared.has_copies() || self.local_applied > HybridTime::MIN
     }
 
-    /// A reader begins at the WAL's end, unless the WAL has every row.
+    /// Subscribes a reader. It starts at the end of the WAL, unless the WAL contains every row.
     pub(crate) fn subscribe(&mut self, reader: Option<&str>) -> Result<SubscribeResponse> {
         if self.partly_applied.is_some() {
             return Err(TabletError::Indeterminate("it is applying a large transaction".into()));
         }
-        let (mut start, mut since, safe) = (OpId::ZERO, HybridTime::MIN, self.heard.safe_time);
+        let (mut start, mut since, safe) = (OpId::ZERO, HybridTime::MIN, self.received.safe_time);
         if self.needs_copy() || self.wal.trimmed() > 0 {
             start = OpId::new(TERM, self.wal.last());
             since = self.wal.newest().max(self.shared.last_switch()).max(safe).max(self.local_applied);
-            // While nothing commits no other may come, and the reader shows nothing without one.
+            // Write a SafeTime record: while nothing commits there may be no other, and the reader makes nothing visible without one.
             let mut step = Step::default();
             self.wal.safe_time(&mut step, safe)?;
-            self.finish(&mut step)?;
-            self.collection.pin(since, safe);
-            self.local.pin(since);
+            self.write_step(&mut step)?;
+            self.gc.pin(since, safe);
+            self.local_gc.pin(since);
         }
         if let Some(reader) = reader {
-            self.wal.readers.keep_after(&self.store, reader, start.index)?;
+            self.wal.readers.retain_after(&self.store, reader, start.index)?;
         }
         Ok(SubscribeResponse {
             history: self.shared.histories.current(),
@@ -50,54 +49,54 @@ impl<S: Store> TabletState<S> {
         })
     }
 
-    pub(crate) fn serve(&mut self, request: GetRowsRequest) -> Result<Served> {
-        let (time, safe) = (HybridTime::from_u64(request.hybrid_time), self.heard.safe_time);
-        self.local.pin(time);
+    pub(crate) fn plan_rows(&mut self, request: GetRowsRequest) -> Result<RowsPlan> {
+        let (time, safe) = (HybridTime::from_u64(request.hybrid_time), self.received.safe_time);
+        self.local_gc.pin(time);
         if time > safe {
             return Err(TabletError::Indeterminate(
                 format!("its safe time is {safe}, and has not reached {time} yet").into(),
             ));
         }
-        // Before a copy was shown, rows may have been hidden that no reader was to miss.
-        let shown =
+        // Before a copy became visible, rows may have been hidden that a reader must not miss.
+        let last_copy_time =
             self.shared.truncations().switches().filter_map(|(.., switch)| switch.base.map(|_| switch.time)).max();
-        let oldest = self.shared.kept().time.max(shown.unwrap_or_default());
+        let oldest = self.shared.horizon().time.max(last_copy_time.unwrap_or_default());
         if time < oldest {
-            return Err(TabletError::TooOld { asked: time.to_string(), kept: oldest.to_string() });
+            return Err(TabletError::TooOld { requested: time.to_string(), oldest: oldest.to_string() });
         }
-        let is_there =
-            |schema: &&TableSchema| self.local.dropped.get(&schema.table).is_none_or(|dropped| *dropped > time);
-        let Some(schema) = self.schemas.all().filter(is_there).find(|schema| schema.name == request.table) else {
-            let all = self.schemas.all().filter(is_there).filter(|_| request.table.is_empty());
-            return Ok(Served::Schemas(all.map(schema_record).collect()));
+        let exists =
+            |schema: &&TableSchema| self.local_gc.dropped.get(&schema.table).is_none_or(|dropped| *dropped > time);
+        let Some(schema) = self.schemas.all().filter(exists).find(|schema| schema.name == request.table) else {
+            let all = self.schemas.all().filter(exists).filter(|_| request.table.is_empty());
+            return Ok(RowsPlan::Schemas(all.map(schema_record).collect()));
         };
-        self.collection.pin(time, safe);
+        self.gc.pin(time, safe);
         let read = ReadRequest {
             table: schema.table,
-            at: ReadPoint { position: self.heard.position, time },
+            at: ReadPoint { position: self.received.position, time },
             key: None,
             after: (!request.page.is_empty()).then_some(Key(request.page)),
             history: false,
             max_bytes: usize::try_from(request.max_bytes).unwrap_or(usize::MAX),
         };
-        Ok(Served::Page(schema.clone(), read))
+        Ok(RowsPlan::Page(schema.clone(), read))
     }
 }
 
-impl Served {
+impl RowsPlan {
     pub(crate) fn read<S: Store>(self, shared: &Shared<S>) -> Result<GetRowsResponse> {
-        let mut answer = GetRowsResponse { history: shared.histories.current(), ..Default::default() };
+        let mut response = GetRowsResponse { history: shared.histories.current(), ..Default::default() };
         match self {
-            Self::Schemas(schemas) => answer.schemas = schemas,
+            Self::Schemas(schemas) => response.schemas = schemas,
             Self::Page(schema, request) => {
                 let page = read::page(shared, &request, None)?;
                 let keyed = page.rows.into_iter().map(|row| KeyedRow {
                     key: key_record(&schema, &row.key, row.row.as_ref()),
                     row: row.row.map(Into::into),
                 });
-                (answer.rows, answer.next_page) = (keyed.collect(), page.more_after.unwrap_or_default().0);
+                (response.rows, response.next_page) = (keyed.collect(), page.more_after.unwrap_or_default().0);
             }
         }
-        Ok(answer)
+        Ok(response)
     }
 }

@@ -1,11 +1,8 @@
-//! Cells that a write leaves unchanged and that wait for a copy.
+//! Cells that a write leaves unchanged and that must wait for a copy.
 //!
-//! A write beside a copy is filled from the copied row where no newer write of the row stands between. If that row is not here
-//! yet, a note is kept: when the last row is here, the cells are taken from the copy.
+//! A write during a copy is filled from the copied row, unless the row has been written since. If the copied row has not arrived yet, a **pending fill** is recorded, and the cells are filled when the copy is complete.
 //!
-//! Where what is shown of the table is read meanwhile, they are taken from there, as of the write, and a note is kept, too. If
-//! the copy says something else in the end, because what was shown was wrong, its cells are seen from the moment on at which
-//! it is shown: the row is written once more, at that time.
+//! If readers see the table's old rows meanwhile, the cells are filled from those, as of the write, and a pending fill is recorded as well. If the copy turns out to differ, because the old rows were wrong, the row is written again with the copy's cells at the time at which the copy becomes visible.
 
 use crate::limits::APPLY_BYTES;
 use crate::record::{Cell, HybridTime, LogPosition};
@@ -13,26 +10,26 @@ use crate::tablet::engine::parts::copies::TablePart;
 use crate::tablet::engine::parts::keyspace::damaged;
 use crate::tablet::engine::parts::lookup::LookupView;
 use crate::tablet::engine::parts::schemas::MissingColumn;
-use crate::tablet::engine::parts::step::{Applying, Step, WaitingRow};
+use crate::tablet::engine::parts::step::{ApplyContext, Step, WaitingRow};
 use crate::tablet::engine::state::TabletState;
 use crate::tablet::format::{
-    Raw, StoredOp, StoredVersion, StoredWrite, Unfilled, decode, decode_row, encode, encode_row,
+    Raw, StoredOp, StoredVersion, StoredWrite, PendingFill, decode, decode_row, encode, encode_row,
 };
 use crate::tablet::store::{Read, Space, Store};
 use crate::tablet::{Result, TabletError, keys};
 
-/// When the write of a note beside a copy was made, and of which row.
-pub(crate) fn noted(note: &[u8]) -> Result<(HybridTime, &[u8])> {
-    let parts = note.get(9..).and_then(|rest| rest.split_first_chunk::<8>());
+/// Returns the time and the row key in the key of a pending fill or a pending reinsert.
+pub(crate) fn parse_pending_key(pending_key: &[u8]) -> Result<(HybridTime, &[u8])> {
+    let parts = pending_key.get(9..).and_then(|rest| rest.split_first_chunk::<8>());
     let (time, key) = parts.ok_or_else(|| damaged("copy's note"))?;
     Ok((HybridTime::from_u64(u64::from_be_bytes(*time)), key))
 }
 
 impl<S: Store> TabletState<S> {
-    /// Keeps a note of a write whose cells wait for the copy that is on its way, if one is.
-    pub(crate) fn note_unfilled(
+    /// Records a pending fill for a write whose cells depend on the copy in progress, if there is one.
+    pub(crate) fn record_pending_fill(
         &self,
-        applying: &mut Applying<'_>,
+        applying: &mut ApplyContext<'_>,
         filled_from: HybridTime,
         write: &StoredWrite<'_>,
     ) -> Result {
@@ -44,84 +41,83 @@ impl<S: Store> TabletState<S> {
         }
         let mut row = decode_row(row.0)?;
         let source = from.unwrap_or(write.key).0;
-        let place = |key: &[u8]| (stream, table, key.to_vec());
-        let own = applying.filling.as_ref().and_then(|filling| filling.waiting.get(&place(source)).cloned());
-        let noted = self.store.get(Space::Undecided, &keys::unfilled(table, stream, filled_from, source))?;
-        let earlier = match (&own, &noted) {
+        let row_id = |key: &[u8]| (stream, table, key.to_vec());
+        let own = applying.filling.as_ref().and_then(|filling| filling.waiting.get(&row_id(source)).cloned());
+        let stored = self.store.get(Space::Undecided, &keys::pending_fill(table, stream, filled_from, source))?;
+        let earlier = match (&own, &stored) {
             (Some(own), _) => Some(Raw(&own.row)),
-            (None, Some(noted)) => Some(decode::<Unfilled<'_>>("a note of a copy", noted.as_ref())?.row),
+            (None, Some(stored)) => Some(decode::<PendingFill<'_>>("a note of a copy", stored.as_ref())?.row),
             (None, None) => None,
         };
-        // What an earlier write of the row said and this one leaves out is newer than the copy, too.
+        // Cells that an earlier write set and this one omits are newer than the copy too.
         if let Some(earlier) = earlier {
-            // A column that it lacked was not written since.
-            let _ = self.schemas.fill_cells(table, &mut row, &decode_row(earlier.0)?, MissingColumn::Refused);
+            // A column that the earlier write lacks has not been written since.
+            let _ = self.schemas.fill_cells(table, &mut row, &decode_row(earlier.0)?, MissingColumn::Reject);
         }
         let row = encode_row(&row)?;
         let from = own.map_or_else(|| source.to_vec(), |own| own.from);
         let other = Some(Raw(&from)).filter(|from| *from != write.key);
-        let number = self.branches.get(applying.branch).map_or(0, |branch| branch.number);
-        let note = Unfilled { position: applying.position, row: Raw(&row), from: other, number };
-        applying.step.batch.put(Space::Undecided, keys::unfilled(table, stream, time, write.key.0), encode(&note)?);
+        let xid = self.branches.get(applying.branch).map_or(0, |branch| branch.xid);
+        let pending = PendingFill { position: applying.position, row: Raw(&row), from: other, xid };
+        applying.step.batch.put(Space::Undecided, keys::pending_fill(table, stream, time, write.key.0), encode(&pending)?);
         if let Some(filling) = &mut applying.filling {
-            filling.waiting.insert(place(write.key.0), WaitingRow { from, row });
+            filling.waiting.insert(row_id(write.key.0), WaitingRow { from, row });
         }
         Ok(())
     }
 
-    /// A copy is shown from this time on, and what was shown before it was read until now: the cells that were taken from there
-    /// are those of the copy from here on.
-    pub(crate) fn take_from_copy(
+    /// Refills from the copy the cells that were filled from the previously visible rows, as of the time at which the copy becomes visible.
+    pub(crate) fn refill_from_copy(
         &mut self,
         step: &mut Step,
         part: TablePart,
         base: HybridTime,
-        (shown, position): (HybridTime, LogPosition),
+        (visible_from, position): (HybridTime, LogPosition),
     ) -> Result {
-        self.finish(step)?;
+        self.write_step(step)?;
         let (table, stream) = part;
-        let (from, below) = keys::all_unfilled(table, stream);
+        let (from, below) = keys::pending_fill_bounds(table, stream);
         let store = self.store.clone();
-        for note in store.scan(Space::Undecided, &from, &below) {
-            let (note_key, value) = note?;
-            let Unfilled { row, from, number, .. } = decode("a note of a copy", value.as_ref())?;
-            let (time, key) = noted(note_key.as_ref())?;
+        for entry in store.scan(Space::Undecided, &from, &below) {
+            let (pending_key, value) = entry?;
+            let PendingFill { row, from, xid: number, .. } = decode("a note of a copy", value.as_ref())?;
+            let (time, key) = parse_pending_key(pending_key.as_ref())?;
             let lookup = self.lookup();
-            // Only a row that nobody wrote, deleted or emptied since. What an earlier attempt of this step wrote stays.
-            let newest = lookup.newest_write(LookupView::Copy, shown, None, part, key)?;
+            // Skip rows that were written, deleted or truncated since. That also preserves what an earlier attempt at this step wrote.
+            let newest = lookup.newest_write(LookupView::Copy, visible_from, None, part, key)?;
             let Some(newest) = newest.filter(|newest| newest.time == time) else { continue };
             if time <= base {
-                // An earlier attempt's.
+                // It belongs to an earlier copy attempt.
                 continue;
             }
             let is_in_copy = lookup.is_in_copy(part, (time, number));
-            let source = if is_in_copy { key.to_vec() } else { self.copied_under(part, base, (time, key, from))? };
+            let source = if is_in_copy { key.to_vec() } else { self.key_in_copy(part, base, (time, key, from))? };
             let Some(copied) = lookup.copied_row(part, base, &source)? else { continue };
             let row = if is_in_copy {
                 copied
             } else {
                 let mut row = decode_row(row.0)?;
-                let filled = self.schemas.fill_cells(table, &mut row, &decode_row(&copied)?, MissingColumn::Refused);
+                let filled = self.schemas.fill_cells(table, &mut row, &decode_row(&copied)?, MissingColumn::Reject);
                 if filled.is_err() || row.cells.contains(&Cell::Unchanged) {
-                    // The copy has no such column: what was shown goes on.
+                    // The copy has no such column, so the visible value stays.
                     continue;
                 }
                 encode_row(&row)?
             };
             if row != newest.row {
-                let version = StoredVersion { position, row: Some(Raw(&row)), number: 0 };
-                step.batch.put(Space::Versions, keys::version(table, key, shown, stream), encode(&version)?);
-                self.collection.count_version();
+                let version = StoredVersion { position, row: Some(Raw(&row)), xid: 0 };
+                step.batch.put(Space::Versions, keys::version(table, key, visible_from, stream), encode(&version)?);
+                self.gc.count_version();
             }
             if step.batch.bytes >= APPLY_BYTES {
-                self.finish(step)?;
+                self.write_step(step)?;
             }
         }
         Ok(())
     }
 
-    /// Under which key the copy has the row that a noted write of this time changed: it may have had other keys since.
-    fn copied_under(
+    /// Returns the key under which the copy has the row that a pending write at this time changed. The row may have had other keys since the copy.
+    fn key_in_copy(
         &self,
         part: TablePart,
         base: HybridTime,
@@ -131,11 +127,11 @@ impl<S: Store> TabletState<S> {
         loop {
             let before = self.lookup().newest_write(LookupView::Copy, time.previous(), None, part, &key)?;
             let Some(before) = before.filter(|before| before.time > base) else { return Ok(key) };
-            let note = self.store.get(Space::Undecided, &keys::unfilled(part.0, part.1, before.time, &key))?;
-            let Some(note) = note else { return Ok(key) };
-            let Unfilled { from, number, .. } = decode("a note of a copy", note.as_ref())?;
+            let pending = self.store.get(Space::Undecided, &keys::pending_fill(part.0, part.1, before.time, &key))?;
+            let Some(pending) = pending else { return Ok(key) };
+            let PendingFill { from, xid: number, .. } = decode("a note of a copy", pending.as_ref())?;
             if self.lookup().is_in_copy(part, (before.time, number)) {
-                // The copy has what that write left.
+                // The copy includes that write.
                 return Ok(key);
             }
             if let Some(from) = from {
@@ -145,74 +141,74 @@ impl<S: Store> TabletState<S> {
         }
     }
 
-    /// Nothing waits for the copy any more that is shown now, or never will be.
-    pub(crate) fn forget_notes(&mut self, step: &mut Step, part: TablePart) -> Result {
-        // Only once it is known to be shown: a crash in between would do it again without them.
-        self.finish(step)?;
-        let (from, below) = keys::all_unfilled(part.0, part.1);
+    /// Deletes the pending fills of a copy that has become visible or never will.
+    pub(crate) fn discard_pending_fills(&mut self, step: &mut Step, part: TablePart) -> Result {
+        // The switch must be stored first. Otherwise a crash in between would redo it without the pending fills.
+        self.write_step(step)?;
+        let (from, below) = keys::pending_fill_bounds(part.0, part.1);
         let store = self.store.clone();
-        for note in store.scan(Space::Undecided, &from, &below) {
-            step.batch.delete(Space::Undecided, note?.0.as_ref().to_vec());
+        for entry in store.scan(Space::Undecided, &from, &below) {
+            step.batch.delete(Space::Undecided, entry?.0.as_ref().to_vec());
             if step.batch.bytes >= APPLY_BYTES {
-                self.finish(step)?;
+                self.write_step(step)?;
             }
         }
         Ok(())
     }
 
-    /// Fills what waited for a copy, oldest first: one may be filled from another.
-    pub(crate) fn fill_notes(&mut self, step: &mut Step, part: TablePart) -> Result {
+    /// Resolves the pending fills of a copy, oldest first, because one may be filled from another.
+    pub(crate) fn resolve_pending_fills(&mut self, step: &mut Step, part: TablePart) -> Result {
         let (table, stream) = part;
-        let (from, below) = keys::all_unfilled(table, stream);
-        let (store, is_read) = (self.store.clone(), self.lookup().view(part) == LookupView::Shown);
-        for note in store.scan(Space::Undecided, &from, &below) {
-            let (note_key, value) = note?;
-            let note: Unfilled<'_> = decode("a note of a copy", value.as_ref())?;
-            let (time, key) = noted(note_key.as_ref())?;
+        let (from, below) = keys::pending_fill_bounds(table, stream);
+        let (store, is_visible) = (self.store.clone(), self.lookup().view(part) == LookupView::Visible);
+        for entry in store.scan(Space::Undecided, &from, &below) {
+            let (pending_key, value) = entry?;
+            let pending: PendingFill<'_> = decode("a note of a copy", value.as_ref())?;
+            let (time, key) = parse_pending_key(pending_key.as_ref())?;
             let version_key = keys::version(table, key, time, stream);
-            if is_read && self.store.get(Space::Versions, &version_key)?.is_some() {
-                // It is seen as it is until the copy is shown.
+            if is_visible && self.store.get(Space::Versions, &version_key)?.is_some() {
+                // The version stays as it is until the copy becomes visible.
                 continue;
             }
-            let is_in_copy = self.lookup().is_in_copy(part, (time, note.number));
+            let is_in_copy = self.lookup().is_in_copy(part, (time, pending.xid));
             let row = if is_in_copy {
-                // Where nothing says whose version this is, the row stands where it was written.
-                match self.copies.get(part).filter(|copying| !copying.numbered) {
+                // If versions do not record their XID, store the copied row at the time of the write.
+                match self.copies.get(part).filter(|copying| !copying.tracks_xids) {
                     Some(copying) => self.lookup().copied_row(part, copying.base, key)?,
                     None => None,
                 }
             } else {
-                self.finish(step)?;
-                // Without one, its source deleted the row before the snapshot, and so does the stream.
-                self.fill_note(&note, part, time, key)?
+                self.write_step(step)?;
+                // If there is no row to fill from, the source deleted it before the snapshot, and the stream will delete it too.
+                self.fill_pending(&pending, part, time, key)?
             };
             if let Some(row) = row {
-                let version = StoredVersion { position: note.position, row: Some(Raw(&row)), number: 0 };
+                let version = StoredVersion { position: pending.position, row: Some(Raw(&row)), xid: 0 };
                 step.batch.put(Space::Versions, version_key, encode(&version)?);
             }
-            step.batch.delete(Space::Undecided, note_key.as_ref().to_vec());
+            step.batch.delete(Space::Undecided, pending_key.as_ref().to_vec());
             if step.batch.bytes >= APPLY_BYTES {
-                self.finish(step)?;
+                self.write_step(step)?;
             }
         }
         Ok(())
     }
 
-    /// The row of a noted write, now that the copy is whole.
-    fn fill_note(&self, note: &Unfilled<'_>, part: TablePart, time: HybridTime, key: &[u8]) -> Result<Option<Vec<u8>>> {
+    /// Returns the filled row of a pending write, once the copy is complete.
+    fn fill_pending(&self, pending: &PendingFill<'_>, part: TablePart, time: HybridTime, key: &[u8]) -> Result<Option<Vec<u8>>> {
         let fill = |from| {
-            let write = StoredWrite { table: part.0, key: Raw(key), op: StoredOp::Fill { row: note.row, from } };
+            let write = StoredWrite { table: part.0, key: Raw(key), op: StoredOp::Fill { row: pending.row, from } };
             let filled =
-                self.lookup().fill((LookupView::Copy, MissingColumn::Copied), time.previous(), None, part.1, &write)?;
-            Ok::<_, TabletError>(filled.filter(|filled| filled.settled).map(|filled| filled.row))
+                self.lookup().fill((LookupView::Copy, MissingColumn::AwaitCopy), time.previous(), None, part.1, &write)?;
+            Ok::<_, TabletError>(filled.filter(|filled| filled.is_final).map(|filled| filled.row))
         };
-        // What the same transaction wrote under the old key afterwards is another row.
-        if note.from.is_some()
-            && let Some(row) = fill(note.from)?
+        // A later write to the old key in the same transaction is a different row.
+        if pending.from.is_some()
+            && let Some(row) = fill(pending.from)?
         {
             return Ok(Some(row));
         }
-        // The copy has the row as this write left it, or a later one; a version is no earlier write of its own key.
+        // The copy has the row as of this write or a later one. A version is not an earlier write of its own key.
         fill(None)
     }
 }

@@ -1,6 +1,4 @@
-//! Rows of copies that were abandoned. Each attempt of a copy has a base of its own, so nobody ever sees them, and a table that is
-//! begun again and again would fill the disk with them. They are swept up while the next attempt brings its rows: a little with
-//! each batch.
+//! Deleting the rows of abandoned copies. Each copy attempt has its own base, so no reader ever sees these rows, and a copy that restarts repeatedly would fill the disk with them. They are swept incrementally, with each batch of the next attempt.
 
 use super::copies::{Copies, TablePart};
 use super::keyspace::version_key;
@@ -14,21 +12,20 @@ use crate::tablet::keys::{self, VersionKey};
 use crate::tablet::store::{Read, Space, Store, StoreBatch};
 use std::collections::BTreeMap;
 
-/// Versions looked at for each row that the next attempt brings: by its end the sweep is through what is shown, what was left and
-/// what is new.
-const LOOKED_AT_FOR_EACH: usize = 4;
+/// Versions scanned per row of the next attempt. By the end of that attempt, the sweep has covered the visible, the abandoned and the new rows.
+const SCANNED_PER_ROW: usize = 4;
 
-/// Where the sweep goes on, of each part of which a copy was abandoned.
+/// The key at which the sweep resumes, for each table part with an abandoned copy.
 #[derive(Default)]
 pub(crate) struct AbandonedCopies(BTreeMap<TablePart, Vec<u8>>);
 
 impl AbandonedCopies {
-    /// A copy begins while another of the same part is on its way.
-    pub(crate) fn note(&mut self, part: TablePart) {
+    /// Starts a sweep. Called when a copy starts while another copy of the same part is in progress.
+    pub(crate) fn start_sweep(&mut self, part: TablePart) {
         self.0.insert(part, keys::table_versions(part.0).0);
     }
 
-    /// Sweeps on, as the copy that is on its way has brought so many rows more.
+    /// Continues the sweep, in proportion to the `rows` that the copy in progress has just delivered.
     pub(crate) fn sweep<S: Store>(
         &mut self,
         shared: &Shared<S>,
@@ -38,17 +35,17 @@ impl AbandonedCopies {
     ) -> Result {
         let Some(base) = copies.base(part) else { return Ok(()) };
         let Some(from) = self.0.remove(&part) else { return Ok(()) };
-        let seen = seen_bases(&shared.truncations(), part);
+        let visible = visible_bases(&shared.truncations(), part);
         let mut batch = StoreBatch::default();
         let below = keys::table_versions(part.0).1;
-        for (looked_at, entry) in shared.store.scan(Space::Versions, &from, &below).enumerate() {
+        for (scanned, entry) in shared.store.scan(Space::Versions, &from, &below).enumerate() {
             let (key, value) = entry?;
-            if looked_at >= rows * LOOKED_AT_FOR_EACH || batch.bytes >= APPLY_BYTES {
+            if scanned >= rows * SCANNED_PER_ROW || batch.bytes >= APPLY_BYTES {
                 self.0.insert(part, key.as_ref().to_vec());
                 break;
             }
             let VersionKey { time, stream, .. } = version_key(key.as_ref())?;
-            if stream != part.1 || time >= base || seen.contains(&time) {
+            if stream != part.1 || time >= base || visible.contains(&time) {
                 continue;
             }
             let version: StoredVersion<'_> = decode("a version", value.as_ref())?;
@@ -61,8 +58,8 @@ impl AbandonedCopies {
     }
 }
 
-/// The bases of all copies of a part that some reader may see.
-fn seen_bases(truncations: &Truncations, part: TablePart) -> Vec<HybridTime> {
+/// Returns the bases of all copies of a table part that a reader may see.
+fn visible_bases(truncations: &Truncations, part: TablePart) -> Vec<HybridTime> {
     let switches = truncations.switches().filter(|(table, stream, _)| (*table, *stream) == part);
     switches.filter_map(|(_, _, switch)| switch.base).collect()
 }
@@ -71,10 +68,10 @@ fn seen_bases(truncations: &Truncations, part: TablePart) -> Vec<HybridTime> {
 mod tests {
     use super::*;
     use crate::coordinator::{Decided, TableSwitch, Work};
-    use crate::record::{Cell, Epoch, Key, ReplicaTabletId, Row, Seen};
+    use crate::record::{Cell, Epoch, Key, ReplicaTabletId, Row, XidSnapshot};
     use crate::tablet::engine::TabletOptions;
     use crate::tablet::engine::crash_tests::{S1, TABLE, running, running_with, schema};
-    use crate::tablet::engine::worker::AnswerWhen;
+    use crate::tablet::engine::worker::ReplyWhen;
     use crate::tablet::memory::MemoryStore;
     use crate::tablet::store::Read;
     use crate::tablet::{ApplyBatch, CopyBatch, ReadPoint, ReadRequest, TabletLeader};
@@ -101,9 +98,9 @@ mod tests {
         store.scan(Space::Versions, &from, &below).count() as u64
     }
 
-    /// The word that all rows of an attempt are here.
+    /// Sends the final, empty batch of an attempt.
     async fn complete(tablet: &dyn TabletLeader, base: HybridTime) {
-        let (owner, seen, schema) = (Epoch(1), Seen::default(), schema());
+        let (owner, seen, schema) = (Epoch(1), XidSnapshot::default(), schema());
         let all = CopyBatch {
             stream: S1,
             owner,
@@ -119,7 +116,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn copies_that_were_replaced_go_although_nothing_is_written() {
+    async fn replaced_copies_are_collected_without_writes() {
         let store = MemoryStore::default();
         let options = TabletOptions { keep_age: Some(Duration::from_micros(1)), ..TabletOptions::default() };
         let tablet = running_with(store.clone(), options);
@@ -128,21 +125,21 @@ mod tests {
             let base = HybridTime::from_micros(number * 10 + 10);
             attempt(&tablet, number * 2 + 1, base).await;
             complete(&tablet, base).await;
-            switch(&tablet, number * 2 + 2, TableSwitch::Shown { base, time: base.next() }).await;
+            switch(&tablet, number * 2 + 2, TableSwitch::Visible { base, time: base.next() }).await;
         }
         assert_eq!(versions(&store), 5 * ROWS);
         apply(&tablet, 11, Some(1_100), Vec::new()).await;
         while tablet
-            .call(AnswerWhen::Now, |state| state.collector().collect_more(Duration::from_secs(1)))
+            .call(ReplyWhen::Now, |state| state.collector().collect_more(Duration::from_secs(1)))
             .await
             .unwrap()
         {}
         assert_eq!(versions(&store), ROWS);
     }
 
-    /// Begins a copy and brings all rows, batch by batch, but not the word that these are all.
+    /// Starts a copy and sends all its rows, batch by batch, but not the final batch.
     async fn attempt(tablet: &dyn TabletLeader, position: u64, base: HybridTime) {
-        switch(tablet, position, TableSwitch::Begun { base }).await;
+        switch(tablet, position, TableSwitch::Started { base }).await;
         for number in 0..ROWS {
             let cells = vec![Cell::Text(number.to_string().into()), Cell::Null];
             let rows = vec![(Key::from_columns([number.to_string().as_bytes()]), Row { schema_version: 1, cells })];
@@ -153,7 +150,7 @@ mod tests {
                 at_source_time: false,
                 last: false,
                 follows: None,
-                seen: Seen::default(),
+                seen: XidSnapshot::default(),
                 schema: schema(),
                 rows,
             };
@@ -162,14 +159,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn attempt_after_attempt_takes_no_more_room() {
+    async fn repeated_attempts_use_no_more_space() {
         let store = MemoryStore::default();
         let tablet = running(store.clone());
         tablet.announce("log", ReplicaTabletId(1), Epoch(1)).await.unwrap();
         let time = HybridTime::from_u64;
         attempt(&tablet, 1, time(10)).await;
         complete(&tablet, time(10)).await;
-        switch(&tablet, 2, TableSwitch::Shown { base: time(10), time: time(11) }).await;
+        switch(&tablet, 2, TableSwitch::Visible { base: time(10), time: time(11) }).await;
         for number in 2..10 {
             attempt(&tablet, number + 1, time(number * 10)).await;
             assert_eq!(versions(&store), 2 * ROWS, "what is shown, and attempt {number}");

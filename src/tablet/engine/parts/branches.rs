@@ -1,4 +1,4 @@
-//! The undecided branches: a small record in memory of each, its writes on disk (rule "bounded").
+//! The undecided branches. Each has a small summary in memory, and its writes on disk (rule "bounded").
 
 use super::branch::{ProvisionalTotals, StoredBranch};
 use super::chunks::StagedChunks;
@@ -14,34 +14,34 @@ use std::collections::BTreeMap;
 #[derive(Default)]
 pub(crate) struct Branches {
     by_id: BTreeMap<BranchId, StoredBranch>,
-    held: ProvisionalTotals,
+    totals: ProvisionalTotals,
 }
 
 impl Branches {
-    /// Finds them again on disk, with the runs that their records stand in and the chunks that they adopted.
+    /// Recovers the branches from disk, with the runs that contain their records and the chunks that they adopted.
     pub(crate) fn recover<S: Store>(store: &S, chunks: &mut StagedChunks) -> Result<(Self, Runs)> {
         let mut branches = Self::default();
-        // First what is first of each branch.
-        let mut runs = Runs::recover(store, &mut |id, record, bytes| branches.found(store, chunks, id, record, bytes))?;
+        // Runs come first, because they contain each branch's first record.
+        let mut runs = Runs::recover(store, &mut |id, record, bytes| branches.recover_record(store, chunks, id, record, bytes))?;
         for entry in scan(store, KeyKind::Provisional) {
             let (key, value) = entry?;
             let id = branch_of(key.as_ref()).ok_or_else(|| damaged("provisional record"))?;
             let record = decode("a provisional record", value.as_ref())?;
-            branches.found(store, chunks, id, &record, value.as_ref().len())?;
+            branches.recover_record(store, chunks, id, &record, value.as_ref().len())?;
         }
         for entry in scan(store, KeyKind::RolledBack) {
             branches.roll_back(branch_of(entry?.0.as_ref()).ok_or_else(|| damaged("rolled-back branch"))?);
         }
         for (id, branch) in &branches.by_id {
-            branches.held.add(branch);
+            branches.totals.add(branch);
             if branch.records > 1 {
-                runs.continues(*id);
+                runs.mark_continued(*id);
             }
         }
         Ok((branches, runs))
     }
 
-    fn found<S: Store>(
+    fn recover_record<S: Store>(
         &mut self,
         store: &S,
         staged: &mut StagedChunks,
@@ -54,13 +54,13 @@ impl Branches {
         branch.bytes += bytes as u64;
         match record {
             ProvisionalRecord::Writes(writes) => branch.count(writes),
-            ProvisionalRecord::Numbered(number, writes) => {
-                branch.number = *number;
+            ProvisionalRecord::WithXid(source_xid, writes) => {
+                branch.xid = *source_xid;
                 branch.count(writes);
             }
             ProvisionalRecord::Adopted { connection, xid, chunks } => {
-                branch.number = *xid;
-                staged.adopted_before(store, (id.stream, *connection, *xid), chunks, branch)?;
+                branch.xid = *xid;
+                staged.recover_adoption(store, (id.stream, *connection, *xid), chunks, branch)?;
             }
         }
         Ok(())
@@ -70,8 +70,8 @@ impl Branches {
         self.by_id.len()
     }
 
-    pub(crate) fn held(&self) -> ProvisionalTotals {
-        self.held
+    pub(crate) fn totals(&self) -> ProvisionalTotals {
+        self.totals
     }
 
     pub(crate) fn get(&self, id: BranchId) -> Option<&StoredBranch> {
@@ -82,31 +82,31 @@ impl Branches {
         self.by_id.iter().map(|(id, branch)| (*id, branch))
     }
 
-    /// Those of these that are here.
-    pub(crate) fn among(&self, ids: &[BranchId]) -> Vec<(BranchId, StoredBranch)> {
+    /// Returns those of the given branches that the tablet has.
+    pub(crate) fn get_many(&self, ids: &[BranchId]) -> Vec<(BranchId, StoredBranch)> {
         ids.iter().filter_map(|&id| Some((id, self.by_id.get(&id)?.clone()))).collect()
     }
 
-    /// A stream's branches that opened at or below a position.
+    /// Returns a stream's branches that opened at or before a position.
     pub(crate) fn up_to(&self, stream: SourceTabletId, upto: OpId) -> impl Iterator<Item = BranchId> {
         let branch = |opened| BranchId { stream, opened };
         self.by_id.range(branch(OpId::ZERO)..=branch(upto)).map(|(id, _)| *id)
     }
 
-    /// Changes a branch, which may begin or end thereby.
-    pub(crate) fn change<T>(&mut self, id: BranchId, with: impl FnOnce(&mut StoredBranch) -> Result<T>) -> Result<T> {
+    /// Updates a branch, creating it if it is new and removing it if it has no records.
+    pub(crate) fn change<T>(&mut self, id: BranchId, update: impl FnOnce(&mut StoredBranch) -> Result<T>) -> Result<T> {
         let branch = self.by_id.entry(id).or_default();
         let before = ProvisionalTotals { writes: branch.writes, bytes: branch.bytes };
-        let changed = with(branch)?;
-        self.held.writes += branch.writes - before.writes;
-        self.held.bytes += branch.bytes - before.bytes;
+        let changed = update(branch)?;
+        self.totals.writes += branch.writes - before.writes;
+        self.totals.bytes += branch.bytes - before.bytes;
         if branch.records == 0 {
             self.by_id.remove(&id);
         }
         Ok(changed)
     }
 
-    /// The source has rolled a branch back; whether it is here.
+    /// Marks a branch as rolled back by the source. Returns whether the tablet has it.
     pub(crate) fn roll_back(&mut self, id: BranchId) -> bool {
         self.by_id.get_mut(&id).is_some_and(|branch| {
             branch.rolled_back = true;
@@ -116,7 +116,7 @@ impl Branches {
 
     pub(crate) fn remove(&mut self, id: BranchId) {
         if let Some(branch) = self.by_id.remove(&id) {
-            self.held.remove(&branch);
+            self.totals.remove(&branch);
         }
     }
 }

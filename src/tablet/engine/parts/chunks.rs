@@ -1,7 +1,6 @@
-//! Chunks of transactions that have not ended: staged, then adopted by reference or thrown away.
+//! Chunks of open transactions, which are staged and later either adopted by reference or discarded.
 //!
-//! A chunk is written once. The batch that ends its transaction binds it to a branch by number, without rewriting it,
-//! and that batch's barrier makes it durable: all of it stands in one journal, in order.
+//! A chunk is written once. The batch that ends its transaction attaches it to a branch by number, without rewriting it. That batch's sync also makes the chunk durable, because everything goes through one journal in order.
 
 use super::branch::{ProvisionalTotals, StoredBranch};
 use super::keyspace::{damaged, key_hash, scan};
@@ -16,10 +15,10 @@ use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A transaction that comes in chunks: its stream, connection and number within that.
+/// Identifies a transaction that arrives in chunks: its stream, connection and XID.
 pub type StreamedTransaction = (SourceTabletId, u64, u32);
 
-/// One staged chunk: its number, who wrote it, and what it adds to a branch.
+/// One staged chunk: its number, its subtransaction, and what it adds to a branch.
 #[derive(Clone, Debug)]
 struct ChunkSummary {
     number: u64,
@@ -27,20 +26,20 @@ struct ChunkSummary {
     adds: StoredBranch,
 }
 
-/// Which chunks of a transaction wrote a key, by the key's hash. Only for transactions that ask for rows.
+/// Which chunks of a transaction wrote each key, by key hash. Built only for transactions that request fills.
 #[derive(Default, Debug)]
 enum WrittenKeys {
     #[default]
-    NotAsked,
-    /// The numbers of the chunks of each key.
-    Known(FxHashMap<u64, SmallVec<[u64; 2]>>),
-    /// More than [`STAGED_KEYS_MAX`]: every chunk may have written any key.
+    NotIndexed,
+    /// The chunk numbers for each key hash.
+    Indexed(FxHashMap<u64, SmallVec<[u64; 2]>>),
+    /// There are more than [`STAGED_KEYS_MAX`] keys, so any chunk may have written any key.
     TooMany,
 }
 
 impl WrittenKeys {
-    fn note(&mut self, number: u64, writes: &[StoredWrite<'_>]) {
-        let Self::Known(keys) = self else { return };
+    fn record(&mut self, number: u64, writes: &[StoredWrite<'_>]) {
+        let Self::Indexed(keys) = self else { return };
         for write in writes {
             let chunks = keys.entry(key_hash(write.table, write.key.0)).or_default();
             if chunks.last() != Some(&number) {
@@ -53,11 +52,11 @@ impl WrittenKeys {
     }
 }
 
-/// What is staged of one transaction, in order.
+/// The staged chunks of one transaction, in order.
 #[derive(Default, Debug)]
 struct StagedTransaction {
     chunks: Vec<ChunkSummary>,
-    /// The number of the last one that came, whether it is still here or not.
+    /// The number of the last chunk received, even if it has been discarded since.
     last: u64,
     keys: WrittenKeys,
 }
@@ -65,11 +64,11 @@ struct StagedTransaction {
 /// Chunks, by stream, connection and xid.
 #[derive(Default, Debug)]
 pub(crate) struct StagedChunks {
-    /// Those that nobody adopted yet.
+    /// The transactions whose chunks have not been adopted yet.
     transactions: BTreeMap<StreamedTransaction, StagedTransaction>,
-    /// What their chunks hold, all together.
-    held: ProvisionalTotals,
-    /// Whose chunks an undecided branch holds: their numbers are taken.
+    /// The totals of their chunks.
+    totals: ProvisionalTotals,
+    /// The transactions whose chunks belong to an undecided branch. Their XIDs cannot be reused yet.
     adopted: BTreeSet<StreamedTransaction>,
 }
 
@@ -88,7 +87,7 @@ fn read_summary(bytes: &[u8]) -> Result<(u32, StoredBranch)> {
 }
 
 impl StagedChunks {
-    /// Every chunk on disk; those that were adopted are taken out by [`Self::adopted_before`].
+    /// Recovers every chunk on disk. [`Self::recover_adoption`] then removes the adopted ones.
     pub(crate) fn recover<S: Store>(store: &S) -> Result<Self> {
         let mut chunks = Self::default();
         for entry in scan(store, KeyKind::Chunk) {
@@ -102,8 +101,8 @@ impl StagedChunks {
         Ok(chunks)
     }
 
-    /// A record on disk says that these chunks belong to a branch.
-    pub(crate) fn adopted_before<S: Store>(
+    /// Attaches chunks to a branch during recovery, as an adoption record on disk specifies.
+    pub(crate) fn recover_adoption<S: Store>(
         &mut self,
         store: &S,
         (stream, connection, xid): StreamedTransaction,
@@ -120,12 +119,12 @@ impl StagedChunks {
         Ok(())
     }
 
-    /// Whether what is staged is what an adoption expects.
+    /// Checks that the staged chunks are the ones that an adoption expects.
     pub(crate) fn check(&self, stream: SourceTabletId, adopt: &Adopt) -> Result {
-        let held = self.last((stream, adopt.connection, adopt.xid));
-        if held != adopt.last_chunk && !planted(Bug::LostChunksAreNotMissed) {
+        let last_staged = self.last((stream, adopt.connection, adopt.xid));
+        if last_staged != adopt.last_chunk && !planted(Bug::LostChunksAreNotMissed) {
             return Err(TabletError::ChunksLost(format!(
-                "transaction {} of connection {} has {held} chunks here, {} were sent",
+                "transaction {} of connection {} has {last_staged} chunks here, {} were sent",
                 adopt.xid, adopt.connection, adopt.last_chunk
             )));
         }
@@ -137,41 +136,40 @@ impl StagedChunks {
     }
 
     fn push(&mut self, id: StreamedTransaction, chunk: ChunkSummary) -> &mut StagedTransaction {
-        self.held.add(&chunk.adds);
+        self.totals.add(&chunk.adds);
         let staged = self.transactions.entry(id).or_default();
         staged.last = chunk.number;
         staged.chunks.push(chunk);
         staged
     }
 
-    /// Takes out what is staged of a transaction, as it ends.
+    /// Removes and returns the staged chunks of a transaction that is ending.
     fn take(&mut self, id: StreamedTransaction) -> Vec<ChunkSummary> {
         let chunks = self.transactions.remove(&id).unwrap_or_default().chunks;
-        chunks.iter().for_each(|chunk| self.held.remove(&chunk.adds));
+        chunks.iter().for_each(|chunk| self.totals.remove(&chunk.adds));
         chunks
     }
 
-    /// Throws away what is staged of a transaction, or of one of its sub-transactions.
+    /// Discards the staged chunks of a transaction, or of one of its subtransactions.
     pub(crate) fn drop(&mut self, stream: SourceTabletId, dropped: DroppedChunks, batch: &mut StoreBatch) {
         let DroppedChunks { connection, xid, sub_xid } = dropped;
         let id = (stream, connection, xid);
-        let gone = match sub_xid {
+        let discarded = match sub_xid {
             None => self.take(id),
             Some(_) if planted(Bug::RolledBackChunksCount) => Vec::new(),
             Some(sub_xid) => {
                 let Some(staged) = self.transactions.get_mut(&id) else { return };
-                let gone: Vec<_> = staged.chunks.extract_if(.., |chunk| chunk.sub_xid == sub_xid).collect();
-                gone.iter().for_each(|chunk| self.held.remove(&chunk.adds));
-                gone
+                let discarded: Vec<_> = staged.chunks.extract_if(.., |chunk| chunk.sub_xid == sub_xid).collect();
+                discarded.iter().for_each(|chunk| self.totals.remove(&chunk.adds));
+                discarded
             }
         };
-        for chunk in gone {
+        for chunk in discarded {
             batch.delete(Space::Undecided, keys::chunk(stream, connection, xid, chunk.number));
         }
     }
 
-    /// Binds what is staged to a branch, without the chunks of rolled-back sub-transactions, which are deleted. `None`
-    /// when nothing is left. Call [`Self::check`] first.
+    /// Attaches the staged chunks to a branch, and deletes those of rolled-back subtransactions. Returns `None` if no chunk remains. Call [`Self::check`] first.
     pub(crate) fn adopt(
         &mut self,
         stream: SourceTabletId,
@@ -197,12 +195,12 @@ impl StagedChunks {
         (!chunks.is_empty()).then_some(ProvisionalRecord::Adopted { connection, xid, chunks })
     }
 
-    /// The branch that held these chunks is decided.
+    /// Releases a transaction's XID once the branch that adopted its chunks is decided.
     pub(crate) fn release(&mut self, id: StreamedTransaction) {
         self.adopted.remove(&id);
     }
 
-    /// Throws away what other connections of the stream staged, or all of them.
+    /// Discards the chunks that the stream's other connections staged, or all of them if `connection` is `None`.
     fn keep_only(&mut self, stream: SourceTabletId, connection: Option<u64>, batch: &mut StoreBatch) {
         let of_stream = (stream, 0, 0)..=(stream, u64::MAX, u32::MAX);
         let stale = self.transactions.range(of_stream).map(|(&id, _)| id).filter(|id| Some(id.1) != connection);
@@ -211,23 +209,23 @@ impl StagedChunks {
         }
     }
 
-    /// A puller begins anew: nothing that its stream staged and nobody adopted will be.
-    pub(crate) fn start_over<S: Store>(&mut self, store: &S, stream: SourceTabletId) -> Result {
+    /// Discards all of a stream's unadopted chunks. After a puller restarts, they will never be adopted.
+    pub(crate) fn discard_unadopted<S: Store>(&mut self, store: &S, stream: SourceTabletId) -> Result {
         let mut batch = StoreBatch::default();
         self.keep_only(stream, None, &mut batch);
         Ok(store.write(batch)?)
     }
 
-    pub(crate) fn held(&self) -> ProvisionalTotals {
-        self.held
+    pub(crate) fn totals(&self) -> ProvisionalTotals {
+        self.totals
     }
 
-    /// Refuses a chunk that does not follow what is staged of its transaction.
+    /// Rejects a chunk that does not follow its transaction's staged chunks.
     pub(crate) fn check_next(&self, chunk: &ChunkBatch) -> Result {
         let &ChunkBatch { stream, connection, xid, number, .. } = chunk;
         if self.adopted.contains(&(stream, connection, xid)) {
-            let again = format!("transaction {xid} of connection {connection} has ended, and sends chunks again");
-            return Err(TabletError::ChunksLost(again));
+            let message = format!("transaction {xid} of connection {connection} has ended, and sends chunks again");
+            return Err(TabletError::ChunksLost(message));
         }
         let next = self.last((stream, connection, xid)) + 1;
         if number != next {
@@ -248,14 +246,14 @@ impl StagedChunks {
         let (sub_xid, adds) = summary(&stored, value.len());
         batch.put(Space::Undecided, keys::chunk(stream, connection, xid, number), value);
         let staged = self.push((stream, connection, xid), ChunkSummary { number, sub_xid, adds });
-        staged.keys.note(number, &stored.writes);
-        // A value may be very large: what it was made of goes before it is written.
+        staged.keys.record(number, &stored.writes);
+        // A value may be very large, so free its inputs before writing it.
         drop((rows, chunk.writes));
         Ok(store.write(batch)?)
     }
 
-    /// The numbers of the chunks that may have written a key, in order, without those of rolled-back sub-transactions.
-    pub(crate) fn that_wrote<S: Store>(
+    /// Returns the numbers of the chunks that may have written a key, in order, excluding rolled-back subtransactions.
+    pub(crate) fn chunks_writing<S: Store>(
         &mut self,
         store: &S,
         id: StreamedTransaction,
@@ -264,34 +262,34 @@ impl StagedChunks {
         key: &[u8],
     ) -> Result<Vec<u64>> {
         let Some(staged) = self.transactions.get_mut(&id) else { return Ok(Vec::new()) };
-        if matches!(staged.keys, WrittenKeys::NotAsked) {
-            staged.keys = WrittenKeys::Known(FxHashMap::default());
+        if matches!(staged.keys, WrittenKeys::NotIndexed) {
+            staged.keys = WrittenKeys::Indexed(FxHashMap::default());
             for chunk in &staged.chunks {
                 let value = read_chunk(store, &keys::chunk(id.0, id.1, id.2, chunk.number))?;
-                staged.keys.note(chunk.number, &decode::<Chunk<'_>>("a chunk", value.as_ref())?.writes);
+                staged.keys.record(chunk.number, &decode::<Chunk<'_>>("a chunk", value.as_ref())?.writes);
             }
         }
         let wrote = match &staged.keys {
-            WrittenKeys::Known(keys) => Some(keys.get(&key_hash(table, key)).map_or(&[][..], SmallVec::as_slice)),
-            WrittenKeys::NotAsked | WrittenKeys::TooMany => None,
+            WrittenKeys::Indexed(keys) => Some(keys.get(&key_hash(table, key)).map_or(&[][..], SmallVec::as_slice)),
+            WrittenKeys::NotIndexed | WrittenKeys::TooMany => None,
         };
         let candidates = staged.chunks.iter().filter(|chunk| {
-            let emptied = || chunk.adds.truncations.iter().any(|(emptied, _)| *emptied == table);
-            wrote.is_none_or(|wrote| wrote.binary_search(&chunk.number).is_ok() || emptied())
+            let truncates = || chunk.adds.truncations.iter().any(|(emptied, _)| *emptied == table);
+            wrote.is_none_or(|wrote| wrote.binary_search(&chunk.number).is_ok() || truncates())
         });
-        let counting = candidates.filter(|chunk| !rolled_back.contains(&chunk.sub_xid));
-        Ok(counting.map(|chunk| chunk.number).collect())
+        let effective = candidates.filter(|chunk| !rolled_back.contains(&chunk.sub_xid));
+        Ok(effective.map(|chunk| chunk.number).collect())
     }
 }
 
-/// Hands every write of a chunk to `with`, in order.
+/// Calls `visit` for every write of a chunk, in order.
 pub(crate) fn each_in_chunk<S: Store>(
     store: &S,
     (stream, connection, xid): StreamedTransaction,
     number: u64,
-    with: &mut dyn FnMut(&StoredWrite<'_>) -> Result,
+    visit: &mut dyn FnMut(&StoredWrite<'_>) -> Result,
 ) -> Result {
     let value = read_chunk(store, &keys::chunk(stream, connection, xid, number))?;
     let chunk: Chunk<'_> = decode("a chunk", value.as_ref())?;
-    chunk.writes.iter().try_for_each(with)
+    chunk.writes.iter().try_for_each(visit)
 }

@@ -1,5 +1,4 @@
-//! Which undecided branches of a stream wrote the same keys: those that wait for one another (`release = "atomic"`),
-//! and those that a row is filled from.
+//! Tracks which undecided branches of a stream wrote the same keys. This determines which branches wait for one another (`release = "atomic"`), and which a row is filled from.
 
 use super::branches::Branches;
 use super::keyspace::key_hash;
@@ -13,20 +12,20 @@ use rustc_hash::FxHashMap;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Built when the first batch asks for conflicts, or the first row is to be filled.
+/// The conflict index, built when conflicts are first requested or a row is first filled.
 #[derive(Default, Debug)]
 pub(crate) struct Conflicts(Option<Index>);
 
-/// Keys by hash: two keys of one hash only make a transaction wait that need not, or a branch be read in vain.
+/// Indexes keys by hash. A collision only causes an unnecessary wait, or an unnecessary read of a branch.
 #[derive(Default, Debug)]
 struct Index {
     writers: FxHashMap<(SourceTabletId, u64), KeyWriters>,
     keys: BTreeMap<BranchId, Vec<u64>>,
-    /// Branches that truncate, or wrote too many keys to remember each: they conflict with every other.
+    /// Branches that truncate, or that wrote too many keys to index. They conflict with every other branch.
     wide: BTreeSet<BranchId>,
 }
 
-/// The undecided branches of one stream that wrote one key. Mostly one; behind a transaction that waits, very many.
+/// The undecided branches of one stream that wrote one key. Usually one, but there can be very many behind a waiting transaction.
 #[derive(Debug)]
 struct KeyWriters {
     latest: BranchId,
@@ -38,14 +37,14 @@ impl KeyWriters {
         std::iter::once(self.latest).chain(self.earlier.iter().rev().copied())
     }
 
-    /// Whether it is new.
+    /// Adds a branch, and returns whether it is new.
     fn insert(&mut self, branch: BranchId) -> bool {
         let earlier = self.latest.min(branch);
         self.latest = self.latest.max(branch);
         earlier != self.latest && self.earlier.insert(earlier)
     }
 
-    /// Whether any is left.
+    /// Removes a branch, and returns whether any remains.
     fn remove(&mut self, branch: BranchId) -> bool {
         self.earlier.remove(&branch);
         branch != self.latest || self.earlier.pop_last().map(|before| self.latest = before).is_some()
@@ -53,10 +52,10 @@ impl KeyWriters {
 }
 
 impl Index {
-    /// Notes a branch's writes; adds the earlier branches of its stream that it must wait for to `earlier`.
-    fn note(
+    /// Indexes a branch's writes, and adds to `earlier` the earlier branches of its stream that it must wait for.
+    fn add(
         &mut self,
-        held: &Branches,
+        branches: &Branches,
         branch: BranchId,
         writes: &[StoredWrite<'_>],
         earlier: &mut BTreeSet<BranchId>,
@@ -71,7 +70,7 @@ impl Index {
                 self.wide.insert(branch);
                 continue;
             }
-            let hash = key_hash(write.table, Key::shared(write.key.0));
+            let hash = key_hash(write.table, Key::routing_part(write.key.0));
             let writers = match self.writers.entry((branch.stream, hash)) {
                 Entry::Occupied(writers) => writers.into_mut(),
                 Entry::Vacant(first) => {
@@ -82,11 +81,11 @@ impl Index {
             };
             if writers.insert(branch) {
                 keys.push(hash);
-                // A row's lock puts its writers in a line, so the last one waits for those before. Rows without a key share no lock.
-                let most = if Key::has_content(write.key.0) { usize::MAX } else { 1 };
-                let counts =
-                    |other: &BranchId| *other < branch && held.get(*other).is_some_and(|other| !other.rolled_back);
-                earlier.extend(writers.latest_first().filter(counts).take(most));
+                // The row lock serializes a row's writers, so the last one already waits for those before it. Rows without a key share no lock.
+                let limit = if Key::has_content(write.key.0) { usize::MAX } else { 1 };
+                let is_blocking =
+                    |other: &BranchId| *other < branch && branches.get(*other).is_some_and(|other| !other.rolled_back);
+                earlier.extend(writers.latest_first().filter(is_blocking).take(limit));
             }
         }
         if wide {
@@ -94,11 +93,11 @@ impl Index {
         }
     }
 
-    /// As [`Index::note`], of stored records; answers the earlier branches.
-    fn note_records<S: Store>(
+    /// Like [`Index::add`], for stored records. Returns the earlier branches.
+    fn add_records<S: Store>(
         &mut self,
         shared: &Shared<S>,
-        held: &Branches,
+        branches: &Branches,
         branch: BranchId,
         records: std::ops::Range<u32>,
     ) -> Result<BTreeSet<BranchId>> {
@@ -106,15 +105,15 @@ impl Index {
         for number in records {
             let Some(record) = shared.record(branch, number)? else { continue };
             match record.read()? {
-                ProvisionalRecord::Writes(writes) | ProvisionalRecord::Numbered(_, writes) => {
-                    self.note(held, branch, &writes, &mut earlier);
+                ProvisionalRecord::Writes(writes) | ProvisionalRecord::WithXid(_, writes) => {
+                    self.add(branches, branch, &writes, &mut earlier);
                 }
                 ProvisionalRecord::Adopted { connection, xid, chunks } => {
                     for chunk in chunks {
                         let key = keys::chunk(branch.stream, connection, xid, chunk);
                         let Some(value) = shared.store.get(Space::Undecided, &key)? else { continue };
                         let chunk: Chunk<'_> = decode("a chunk", value.as_ref())?;
-                        self.note(held, branch, &chunk.writes, &mut earlier);
+                        self.add(branches, branch, &chunk.writes, &mut earlier);
                     }
                 }
             }
@@ -122,7 +121,7 @@ impl Index {
         Ok(earlier)
     }
 
-    fn forget(&mut self, branch: BranchId) {
+    fn remove(&mut self, branch: BranchId) {
         self.wide.remove(&branch);
         for hash in self.keys.remove(&branch).unwrap_or_default() {
             if let Entry::Occupied(mut writers) = self.writers.entry((branch.stream, hash))
@@ -135,19 +134,19 @@ impl Index {
 }
 
 impl Conflicts {
-    pub(crate) fn are_known(&self) -> bool {
+    pub(crate) fn is_indexed(&self) -> bool {
         self.0.is_some()
     }
 
-    /// Forgets a branch that was decided.
-    pub(crate) fn forget(&mut self, branch: BranchId) {
+    /// Removes a decided branch.
+    pub(crate) fn remove(&mut self, branch: BranchId) {
         if let Some(index) = &mut self.0 {
-            index.forget(branch);
+            index.remove(branch);
         }
     }
 
-    /// Earlier branches that wrote a key of these, whose records from the given one on were written just now.
-    pub(crate) fn of<S: Store>(
+    /// Returns the conflicts of newly written records: for each branch, the earlier branches that wrote one of the same keys. `written` has each branch's first new record.
+    pub(crate) fn find<S: Store>(
         &mut self,
         shared: &Shared<S>,
         branches: &Branches,
@@ -156,8 +155,8 @@ impl Conflicts {
         let index = self.index(shared, branches, written)?;
         let mut conflicts = Vec::new();
         for &(branch, first_record) in written {
-            let records = first_record..branches.get(branch).map_or(0, |held| held.records);
-            let earlier = index.note_records(shared, branches, branch, records)?;
+            let records = first_record..branches.get(branch).map_or(0, |stored| stored.records);
+            let earlier = index.add_records(shared, branches, branch, records)?;
             if !earlier.is_empty() {
                 conflicts.push((branch, earlier.into_iter().collect()));
             }
@@ -165,7 +164,7 @@ impl Conflicts {
         Ok(conflicts)
     }
 
-    /// Undecided branches of a stream that opened at or below `upto` and may have written a key, the latest first.
+    /// Returns a stream's undecided branches that opened at or before `upto` and may have written a key, latest first.
     pub(crate) fn writers_before<S: Store>(
         &mut self,
         shared: &Shared<S>,
@@ -181,7 +180,7 @@ impl Conflicts {
         Ok(found.into_iter().rev().collect())
     }
 
-    /// The index, with everything but these branches' records from their first one on.
+    /// Returns the index, building it if necessary. `without` has, for some branches, the first record to leave out.
     fn index<S: Store>(
         &mut self,
         shared: &Shared<S>,
@@ -191,9 +190,9 @@ impl Conflicts {
         if self.0.is_none() {
             let mut index = Index::default();
             let first_new: BTreeMap<BranchId, u32> = without.iter().rev().copied().collect();
-            for (branch, held) in branches.iter() {
-                let old_records = first_new.get(&branch).copied().unwrap_or(held.records);
-                index.note_records(shared, branches, branch, 0..old_records)?;
+            for (branch, stored) in branches.iter() {
+                let old_records = first_new.get(&branch).copied().unwrap_or(stored.records);
+                index.add_records(shared, branches, branch, 0..old_records)?;
             }
             self.0 = Some(index);
         }

@@ -1,47 +1,47 @@
-//! Who may write here (rule "fencing"), and up to where each stream is stored.
+//! Epoch checks for writers (rule "fencing"), and each stream's watermark.
 
 use super::keyspace::{damaged, put_one, scan};
 use crate::record::{Epoch, LogPosition, ReplicaTabletId, SourceTabletId};
-use crate::tablet::format::{Binding, Mark, decode, encode};
+use crate::tablet::format::{Binding, Watermark, decode, encode};
 use crate::tablet::keys::{self, KeyKind, KeyReader};
 use crate::tablet::store::{Space, Store};
-use crate::tablet::{LogBinding, Result, StreamMark, TabletError};
+use crate::tablet::{LogBinding, Result, StreamWatermark, TabletError};
 use std::collections::BTreeMap;
 
-/// The puller of a stream that left: no other one comes after it.
-const NOBODY: Epoch = Epoch(u64::MAX);
+/// The puller epoch of a removed stream. No puller can have a higher one.
+const REMOVED_STREAM_EPOCH: Epoch = Epoch(u64::MAX);
 
 #[derive(Default)]
 pub(crate) struct Fencing {
     binding: Option<Binding>,
-    marks: BTreeMap<SourceTabletId, Mark>,
-    /// Whether an owner has announced itself since this process began.
+    watermarks: BTreeMap<SourceTabletId, Watermark>,
+    /// Whether an owner has announced itself since this process started.
     is_announced: bool,
 }
 
 impl Fencing {
     pub(crate) fn recover<S: Store>(store: &S) -> Result<Self> {
-        let binding = store.get(Space::Undecided, &KeyKind::Binding.only())?;
+        let binding = store.get(Space::Undecided, &KeyKind::Binding.single_key())?;
         let binding = binding.map(|value| decode("the binding", value.as_ref())).transpose()?;
-        let mut marks = BTreeMap::new();
-        for entry in scan(store, KeyKind::Mark) {
+        let mut watermarks = BTreeMap::new();
+        for entry in scan(store, KeyKind::Watermark) {
             let (key, value) = entry?;
             let stream = KeyReader(&key.as_ref()[1..]).u32().ok_or_else(|| damaged("mark"))?;
-            marks.insert(SourceTabletId(stream), decode("a mark", value.as_ref())?);
+            watermarks.insert(SourceTabletId(stream), decode("a mark", value.as_ref())?);
         }
-        Ok(Self { binding, marks, is_announced: false })
+        Ok(Self { binding, watermarks, is_announced: false })
     }
 
-    /// The tablet's number, once it is bound to a log.
+    /// Returns the tablet's ID, once it is bound to a transaction log.
     pub(crate) fn tablet(&self) -> Option<ReplicaTabletId> {
         self.binding.as_ref().map(|binding| binding.tablet)
     }
 
-    pub(crate) fn log_binding(&self, heard: LogPosition) -> Option<LogBinding> {
-        self.binding.as_ref().map(|binding| LogBinding { log_id: binding.log_id.clone(), owner: binding.owner, heard })
+    pub(crate) fn log_binding(&self, received: LogPosition) -> Option<LogBinding> {
+        self.binding.as_ref().map(|binding| LogBinding { log_id: binding.log_id.clone(), owner: binding.owner, received })
     }
 
-    /// Binds a new tablet to the log, and refuses another log's owner.
+    /// Binds a new tablet to the transaction log, and rejects the owner of another log.
     pub(crate) fn announce<S: Store>(
         &mut self,
         store: &S,
@@ -52,15 +52,15 @@ impl Fencing {
         match &self.binding {
             None => {
                 let binding = Binding { log_id, tablet, owner };
-                put_one(store, KeyKind::Binding.only(), encode(&binding)?)?;
+                put_one(store, KeyKind::Binding.single_key(), encode(&binding)?)?;
                 self.binding = Some(binding);
             }
-            Some(held) if held.log_id != log_id || held.tablet != tablet => {
+            Some(existing) if existing.log_id != log_id || existing.tablet != tablet => {
                 return Err(TabletError::Refused(
                     format!(
                         "it is bound to log {} as {}, not to log {log_id} as {tablet}; \
                      start with the data folder of that log, or with an empty one",
-                        held.log_id, held.tablet
+                        existing.log_id, existing.tablet
                     )
                     .into(),
                 ));
@@ -71,79 +71,78 @@ impl Fencing {
         Ok(())
     }
 
-    /// Fences lower owners out. Tablets that no owner has announced itself to are bound to no log: they are to be asked again.
+    /// Fences out owners with a lower epoch. A tablet that no owner has announced itself to is not bound to a log yet, and returns a retryable error.
     pub(crate) fn admit_owner<S: Store>(&mut self, store: &S, owner: Epoch) -> Result {
         let Some(binding) = &mut self.binding else {
             return Err(unannounced());
         };
         if owner < binding.owner {
-            return Err(TabletError::Fenced { held: binding.owner });
+            return Err(TabletError::Fenced { epoch: binding.owner });
         }
         if owner > binding.owner {
             let raised = Binding { owner, ..binding.clone() };
-            put_one(store, KeyKind::Binding.only(), encode(&raised)?)?;
+            put_one(store, KeyKind::Binding.single_key(), encode(&raised)?)?;
             *binding = raised;
         }
         Ok(())
     }
 
-    /// As [`Self::admit_owner`], for decisions. Since this process began the owner must have announced itself: then it has
-    /// compared what is here with what the log says, because the storage may be an older one than it was.
+    /// Like [`Self::admit_owner`], for decisions. The owner must have announced itself since this process started, because that is when it compares the tablet with the transaction log: the storage may have been replaced by an older one.
     pub(crate) fn admit_decisions<S: Store>(&mut self, store: &S, owner: Epoch) -> Result {
         self.admit_owner(store, owner)?;
         if self.is_announced { Ok(()) } else { Err(unannounced()) }
     }
 
-    /// Fences lower owners and lower pullers of a stream out, and hands out its mark.
+    /// Fences out owners and pullers with a lower epoch, and returns the stream's watermark.
     pub(crate) fn admit<S: Store>(
         &mut self,
         store: &S,
         owner: Epoch,
         (stream, puller): (SourceTabletId, Epoch),
-    ) -> Result<Mark> {
+    ) -> Result<Watermark> {
         self.admit_owner(store, owner)?;
         self.admit_puller(store, stream, puller)
     }
 
-    fn admit_puller<S: Store>(&mut self, store: &S, stream: SourceTabletId, puller: Epoch) -> Result<Mark> {
-        let mut mark = self.mark(stream);
-        if puller < mark.puller {
-            return Err(TabletError::Fenced { held: mark.puller });
+    fn admit_puller<S: Store>(&mut self, store: &S, stream: SourceTabletId, puller: Epoch) -> Result<Watermark> {
+        let mut watermark = self.watermark(stream);
+        if puller < watermark.puller {
+            return Err(TabletError::Fenced { epoch: watermark.puller });
         }
-        if puller > mark.puller {
-            mark.puller = puller;
-            put_one(store, keys::mark(stream), encode(&mark)?)?;
-            self.marks.insert(stream, mark);
+        if puller > watermark.puller {
+            watermark.puller = puller;
+            put_one(store, keys::watermark(stream), encode(&watermark)?)?;
+            self.watermarks.insert(stream, watermark);
         }
-        Ok(mark)
+        Ok(watermark)
     }
 
-    /// Takes nothing more of a stream that left.
-    pub(crate) fn shut_out<S: Store>(&mut self, store: &S, stream: SourceTabletId) -> Result {
-        self.admit_puller(store, stream, NOBODY).map(drop)
+    /// Permanently fences out a removed stream.
+    pub(crate) fn fence_removed<S: Store>(&mut self, store: &S, stream: SourceTabletId) -> Result {
+        self.admit_puller(store, stream, REMOVED_STREAM_EPOCH).map(drop)
     }
 
-    /// Refuses what comes of a stream that left.
-    pub(crate) fn check_left(&self, stream: SourceTabletId) -> Result {
-        if self.mark(stream).puller == NOBODY { Err(TabletError::Fenced { held: NOBODY }) } else { Ok(()) }
+    /// Returns an error if the stream has been removed.
+    pub(crate) fn check_not_removed(&self, stream: SourceTabletId) -> Result {
+        if self.watermark(stream).puller == REMOVED_STREAM_EPOCH { Err(TabletError::Fenced { epoch: REMOVED_STREAM_EPOCH }) } else { Ok(()) }
     }
 
-    pub(crate) fn mark(&self, stream: SourceTabletId) -> Mark {
-        self.marks.get(&stream).copied().unwrap_or_default()
+    pub(crate) fn watermark(&self, stream: SourceTabletId) -> Watermark {
+        self.watermarks.get(&stream).copied().unwrap_or_default()
     }
 
-    /// What a stream brought is stored up to here.
-    pub(crate) fn stored(&mut self, stream: SourceTabletId, mark: Mark) {
-        self.marks.insert(stream, mark);
+    /// Updates a stream's watermark after its batch has been stored.
+    pub(crate) fn set_watermark(&mut self, stream: SourceTabletId, watermark: Watermark) {
+        self.watermarks.insert(stream, watermark);
     }
 
-    pub(crate) fn marks(&self) -> Vec<StreamMark> {
-        let mark = |(&stream, mark): (&_, &Mark)| StreamMark { stream, stored: mark.stored, puller: mark.puller };
-        self.marks.iter().map(mark).collect()
+    pub(crate) fn watermarks(&self) -> Vec<StreamWatermark> {
+        let to_watermark = |(&stream, mark): (&_, &Watermark)| StreamWatermark { stream, stored: mark.stored, puller: mark.puller };
+        self.watermarks.iter().map(to_watermark).collect()
     }
 }
 
-/// A tablet's owner announces itself when it is told this, so it only has to be asked again.
+/// An owner announces itself when it gets this error, so the call only has to be retried.
 fn unannounced() -> TabletError {
     TabletError::Indeterminate("its owner has not announced itself yet".into())
 }

@@ -1,10 +1,8 @@
-//! Filling cells that the source did not send because they did not change.
+//! Filling cells that the source omitted because they did not change.
 //!
-//! They are taken from the newest earlier write of that key by the same stream: of this transaction, else of the
-//! transactions before it, else the copied row.
+//! They are taken from the same stream's newest earlier write of the key: in this transaction, otherwise in an earlier one, otherwise the copied row.
 //!
-//! While a table is copied again and what is shown of it is read, that is what counts ([`LookupView::Shown`]): the next copy may be
-//! newer than the write, and readers of the moments between would see what a later transaction wrote.
+//! While a visible table is recopied, cells are filled from the visible rows ([`LookupView::Visible`]). The new copy may be newer than the write, so readers at the times in between would otherwise see a later transaction's values.
 
 use super::lookup::{Lookup, LookupView};
 use super::schemas::MissingColumn;
@@ -14,41 +12,41 @@ use crate::tablet::format::{StoredOp, StoredWrite, decode_row, encode_row};
 use crate::tablet::store::Store;
 use crate::tablet::{Result, TabletError};
 
-/// What a row's unchanged cells are to be taken from is missing.
-pub(crate) fn not_here(stream: SourceTabletId, table: TableId, key: &[u8]) -> TabletError {
-    TabletError::LacksRow { stream, table, key: format!("{:?}", crate::record::Key(key.to_vec().into())) }
+/// Returns the error for a missing row that unchanged cells should be filled from.
+pub(crate) fn missing_row(stream: SourceTabletId, table: TableId, key: &[u8]) -> TabletError {
+    TabletError::MissingRow { stream, table, key: format!("{:?}", crate::record::Key(key.to_vec().into())) }
 }
 
 /// A row whose cells are filled.
 pub(crate) struct FilledRow {
     pub(crate) row: Vec<u8>,
-    /// When the row was written that it was filled from.
+    /// The time of the row that it was filled from.
     pub(crate) from: HybridTime,
-    /// Whether a copy on its way changes nothing about it.
-    pub(crate) settled: bool,
+    /// Whether no copy in progress can change the result.
+    pub(crate) is_final: bool,
 }
 
 impl<S: Store> Lookup<'_, S> {
-    /// As [`Lookup::fill`], from what readers may see beside this write.
+    /// Like [`Lookup::fill`], preferring the rows that readers can see together with this write.
     pub(crate) fn fill_for_readers(
         &self,
-        lacking: MissingColumn,
+        on_missing: MissingColumn,
         time: HybridTime,
         filling: Option<&FillContext>,
         stream: SourceTabletId,
         write: &StoredWrite<'_>,
     ) -> Result<Option<FilledRow>> {
-        if self.view((write.table, stream)) == LookupView::Shown
+        if self.view((write.table, stream)) == LookupView::Visible
             && let Ok(Some(filled)) =
-                self.fill((LookupView::Shown, MissingColumn::Refused), time, filling, stream, write)
+                self.fill((LookupView::Visible, MissingColumn::Reject), time, filling, stream, write)
         {
             return Ok(Some(filled));
         }
-        // What is shown lacks the row or the column, which may be why the table is copied again.
-        self.fill((LookupView::Copy, lacking), time, filling, stream, write)
+        // The visible rows lack the row or the column, which may be why the table is being recopied.
+        self.fill((LookupView::Copy, on_missing), time, filling, stream, write)
     }
 
-    /// With a common clock a row passes from stream to stream, by splits and merges. The filled row, if another one had it last.
+    /// Returns the filled row if another stream wrote the key last. With a common clock, splits and merges move rows between streams.
     pub(crate) fn fill_from_other_stream(
         &self,
         time: HybridTime,
@@ -56,16 +54,16 @@ impl<S: Store> Lookup<'_, S> {
         write: &StoredWrite<'_>,
     ) -> Result<Option<Vec<u8>>> {
         let StoredOp::Fill { from, .. } = write.op else { return Ok(None) };
-        let last = self.shown_at(write.table, from.unwrap_or(write.key).0, time, None)?;
+        let last = self.visible_writer_at(write.table, from.unwrap_or(write.key).0, time, None)?;
         let Some((other, _)) = last.filter(|(last, _)| *last != stream) else { return Ok(None) };
-        let filled = self.fill((LookupView::Shown, MissingColumn::Refused), time, None, other, write)?;
+        let filled = self.fill((LookupView::Visible, MissingColumn::Reject), time, None, other, write)?;
         Ok(filled.map(|filled| filled.row))
     }
 
-    /// The row of a write with its unchanged cells filled; `None` where what they are to be taken from may still come.
+    /// Returns a write's row with its unchanged cells filled, or `None` if the row to fill from may still arrive.
     pub(crate) fn fill(
         &self,
-        (view, lacking): (LookupView, MissingColumn),
+        (view, on_missing): (LookupView, MissingColumn),
         time: HybridTime,
         filling: Option<&FillContext>,
         stream: SourceTabletId,
@@ -75,15 +73,15 @@ impl<S: Store> Lookup<'_, S> {
         let (table, key) = (write.table, from.unwrap_or(write.key).0);
         let part = (table, stream);
         let Some(base) = self.newest_write(view, time, filling, part, key)? else {
-            return if self.may_come(part) { Ok(None) } else { Err(not_here(stream, table, key)) };
+            return if self.expects_copy(part) { Ok(None) } else { Err(missing_row(stream, table, key)) };
         };
         let waits = |filling: &FillContext| filling.waiting.contains_key(&(stream, table, key.to_vec()));
-        let settled = self.is_settled(part, key, base.time)? && !(base.time == time && filling.is_some_and(waits));
+        let is_final = self.is_final(part, key, base.time)? && !(base.time == time && filling.is_some_and(waits));
         let mut row = decode_row(row.0)?;
-        self.schemas.fill_cells(table, &mut row, &decode_row(&base.row)?, lacking)?;
+        self.schemas.fill_cells(table, &mut row, &decode_row(&base.row)?, on_missing)?;
         if row.cells.contains(&Cell::Unchanged) {
-            return Err(not_here(stream, table, key));
+            return Err(missing_row(stream, table, key));
         }
-        Ok(Some(FilledRow { row: encode_row(&row)?, from: base.time, settled }))
+        Ok(Some(FilledRow { row: encode_row(&row)?, from: base.time, is_final }))
     }
 }

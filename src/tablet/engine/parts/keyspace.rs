@@ -1,4 +1,4 @@
-//! What all parts do with keys: finding those of a kind, reading them, checking them.
+//! Shared helpers for scanning, parsing and validating keys.
 
 use crate::limits::KEY_BYTES_MAX;
 use crate::record::{BranchId, Key, TableId, WriteOp};
@@ -9,7 +9,7 @@ use rustc_hash::FxHasher;
 use std::hash::Hasher;
 
 pub(crate) fn scan<S: Store>(store: &S, kind: KeyKind) -> impl Iterator<Item = Scanned<S>> {
-    let (from, below) = kind.all();
+    let (from, below) = kind.bounds();
     store.scan(kind.space(), &from, &below)
 }
 
@@ -23,7 +23,7 @@ pub(crate) fn damaged(what: &str) -> TabletError {
     TabletError::Poisoned(format!("a {what} key is damaged"))
 }
 
-/// The branch in a key that begins with one.
+/// Parses the branch at the start of a key.
 pub(crate) fn branch_of(key: &[u8]) -> Option<BranchId> {
     KeyReader(key.get(1..)?).branch()
 }
@@ -33,7 +33,7 @@ pub(crate) fn version_key(key: &[u8]) -> Result<VersionKey<'_>> {
     VersionKey::parse(key).ok_or_else(|| damaged("version's"))
 }
 
-/// What a key is remembered by.
+/// Returns the hash under which a row key is indexed in memory.
 pub(crate) fn key_hash(table: TableId, key: &[u8]) -> u64 {
     let mut hasher = FxHasher::default();
     hasher.write_u32(table.0);
@@ -41,7 +41,7 @@ pub(crate) fn key_hash(table: TableId, key: &[u8]) -> u64 {
     hasher.finish()
 }
 
-/// Refuses keys that the store could not keep apart or could not write.
+/// Rejects keys that the store could not distinguish or could not write.
 pub(crate) fn check_keys<'a>(writes: impl IntoIterator<Item = (&'a Key, &'a WriteOp)>) -> Result {
     for (key, op) in writes {
         let keys = match op {
@@ -64,7 +64,7 @@ pub(crate) fn check_keys<'a>(writes: impl IntoIterator<Item = (&'a Key, &'a Writ
     Ok(())
 }
 
-/// As [`check_keys`], for one key.
+/// Like [`check_keys`], for one key.
 pub(crate) fn check_key(key: &Key) -> Result {
     if key.0.len() > KEY_BYTES_MAX {
         let bytes = key.0.len();
@@ -72,7 +72,7 @@ pub(crate) fn check_key(key: &Key) -> Result {
             format!("a key of {bytes} bytes is above the limit of {KEY_BYTES_MAX}").into(),
         ));
     }
-    if !keys::ends_itself(&key.0) {
+    if !keys::is_well_formed(&key.0) {
         return Err(TabletError::Refused(format!("malformed batch: {key:?} is no encoded key").into()));
     }
     Ok(())

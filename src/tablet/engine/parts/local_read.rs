@@ -1,10 +1,9 @@
-//! Reading a table of one's own at a time: the answer is right, or it is [`TabletError::TooOld`].
+//! Reading a local table as of a time. The result is either correct or [`TabletError::TooOld`].
 //!
-//! Where a key has lost versions that lie above the oldest time that is read at all, a **stub** stands behind those that are left,
-//! at [`HybridTime::MIN`]. Who comes to it has asked for a time that was collected.
+//! If a key has lost versions that are newer than the oldest readable time, a **stub** at [`HybridTime::MIN`] follows its remaining versions. A read that reaches the stub has requested a time that was garbage-collected.
 
 use super::keyspace::version_key;
-use super::page_cache::{Found, RowReader, Scan};
+use super::page_cache::{ScanOutput, RowReader, Scan};
 use super::row_cache::{RowCache, RowVersion};
 use super::shared::Shared;
 use crate::coordinator::ReadPoint;
@@ -18,21 +17,21 @@ use crate::tablet::{LocalRead, LocalRows, Result, TabletError};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 
-/// Versions of a key that are stepped over one by one before the next that matters is searched for.
-const STEPS_BEFORE_SEARCH: usize = 16;
-/// Keys that are read on the caller's task, and the room that is made for each.
-const CACHED_AT_ONCE: usize = 64;
+/// How many versions of a key are skipped one by one before seeking to the next relevant one.
+const STEPS_BEFORE_SEEK: usize = 16;
+/// The maximum number of keys read from the cache on the caller's task, and the space preallocated for each.
+const CACHED_KEYS_MAX: usize = 64;
 const USUAL_ROW_BYTES: usize = 192;
 
-/// What is not read any more. Changed by the worker *before* it drops a version.
+/// What can no longer be read. The worker updates this *before* it deletes a version.
 #[derive(Clone, Default, Debug)]
-pub(crate) struct LocalKept {
+pub(crate) struct LocalReadLimits {
     pub(crate) from: HybridTime,
-    /// Dropped tables whose rows go, and when they were dropped.
+    /// Dropped tables whose rows are being collected, and when they were dropped.
     pub(crate) emptied: BTreeMap<TableId, HybridTime>,
 }
 
-impl LocalKept {
+impl LocalReadLimits {
     fn check(&self, table: TableId, at: HybridTime) -> Result {
         match self.emptied.get(&table) {
             Some(dropped) => Err(too_old(at, *dropped)),
@@ -42,15 +41,15 @@ impl LocalKept {
     }
 }
 
-/// The tablet has heard the log up to the read point's position.
+/// Reads a local table. The tablet must have received the transaction log up to the read point's position.
 pub(crate) fn read<S: Store>(shared: &Shared<S>, &LocalRead { table, at, ref rows }: &LocalRead) -> Result<PackedRows> {
     let open = || {
-        // What was dropped before the view was taken lies below what is asked after it.
+        // Check the limits after taking the view, so that they cover everything deleted before it was taken.
         let view = shared.store.view();
-        shared.local_kept.read().check(table, at.time).map(|()| LocalReader { view, table, at: at.time })
+        shared.local_limits.read().check(table, at.time).map(|()| LocalReader { view, table, at: at.time })
     };
     match rows {
-        LocalRows::Keys { keys, whole } => {
+        LocalRows::Keys { keys, with_rows: whole } => {
             let steps = shared.rows.lock().steps();
             let (reader, mut page) = (open()?, PackedRows::default());
             for key in keys {
@@ -76,16 +75,16 @@ pub(crate) fn read<S: Store>(shared: &Shared<S>, &LocalRead { table, at, ref row
             let from = range.after.as_ref().map_or_else(first, |after| keys::past_row(table, &after.0));
             let end = || keys::table_versions(table).1;
             let below = range.below.as_ref().map_or_else(end, |below| keys::before_rows(table, &below.0));
-            let mut found = Found { max_rows: *max_rows, ..Found::up_to(PAGE_BYTES.min(*max_bytes)) };
+            let mut found = ScanOutput { max_rows: *max_rows, ..ScanOutput::up_to(PAGE_BYTES.min(*max_bytes)) };
             open()?.rows(from, &below, &mut found).map(|()| found.rows)
         }
     }
 }
 
-/// As [`read`], where the row cache has all of it. It does not block.
+/// Like [`read`], but returns `None` unless the row cache has every key. Does not block.
 pub(crate) fn cached<S>(shared: &Shared<S>, LocalRead { table, at, rows }: &LocalRead) -> Option<PackedRows> {
-    let LocalRows::Keys { keys, whole } = rows else { return None };
-    shared.local_kept.read().check(*table, at.time).ok().filter(|()| keys.len() <= CACHED_AT_ONCE)?;
+    let LocalRows::Keys { keys, with_rows: whole } = rows else { return None };
+    shared.local_limits.read().check(*table, at.time).ok().filter(|()| keys.len() <= CACHED_KEYS_MAX)?;
     let (cache, mut page) = (shared.rows.lock(), PackedRows::with_capacity(keys.len(), keys.len() * USUAL_ROW_BYTES));
     for key in keys {
         page.push(cache.get(*table, &key.0).filter(|newest| newest.time <= at.time)?.packed(key, *whole));
@@ -93,14 +92,14 @@ pub(crate) fn cached<S>(shared: &Shared<S>, LocalRead { table, at, rows }: &Loca
     Some(page)
 }
 
-fn too_old(asked: HybridTime, kept: HybridTime) -> TabletError {
-    TabletError::TooOld { asked: asked.to_string(), kept: kept.to_string() }
+fn too_old(requested: HybridTime, oldest: HybridTime) -> TabletError {
+    TabletError::TooOld { requested: requested.to_string(), oldest: oldest.to_string() }
 }
 
 impl RowVersion {
-    fn packed<'a>(&'a self, key: &'a Key, whole: bool) -> PackedRow<'a> {
-        // Whether there is a row is all that a writer asks.
-        let row = if whole || self.row.is_empty() { &self.row[..] } else { &[0, 0] };
+    fn packed<'a>(&'a self, key: &'a Key, with_row: bool) -> PackedRow<'a> {
+        // A writer only needs to know whether the row exists.
+        let row = if with_row || self.row.is_empty() { &self.row[..] } else { &[0, 0] };
         PackedRow { key: &key.0, row, time: self.time }
     }
 }
@@ -112,22 +111,22 @@ struct LocalReader<V> {
 }
 
 impl<V: Read> RowReader for LocalReader<V> {
-    fn rows(&self, mut from: Vec<u8>, below: &[u8], found: &mut Found) -> Result {
-        // The version that was shown last: older ones of its key follow it.
-        let mut shown: Option<V::Slice> = None;
+    fn rows(&self, mut from: Vec<u8>, below: &[u8], found: &mut ScanOutput) -> Result {
+        // The key of the last visible version. Older versions of the same row follow it.
+        let mut visible: Option<V::Slice> = None;
         'search: loop {
             let mut steps = 0;
             for entry in self.view.scan(Space::Versions, &from, below) {
                 let (key, value) = entry?;
                 let VersionKey { row, time, .. } = version_key(key.as_ref())?;
                 let is_older =
-                    shown.as_ref().is_some_and(|shown| VersionKey::are_of_one_row(shown.as_ref(), key.as_ref()));
+                    visible.as_ref().is_some_and(|shown| VersionKey::is_same_row(shown.as_ref(), key.as_ref()));
                 if time > self.at {
                     found.changed.add(row);
                 }
                 if is_older || time > self.at {
                     steps += 1;
-                    if steps > STEPS_BEFORE_SEARCH {
+                    if steps > STEPS_BEFORE_SEEK {
                         from = match is_older {
                             true => keys::past_row(self.table, row),
                             false => keys::version(self.table, row, self.at, SourceTabletId(0)),
@@ -142,7 +141,7 @@ impl<V: Read> RowReader for LocalReader<V> {
                         return Ok(());
                     }
                 }
-                (shown, steps) = (Some(key), 0);
+                (visible, steps) = (Some(key), 0);
             }
             return Ok(());
         }
@@ -150,13 +149,13 @@ impl<V: Read> RowReader for LocalReader<V> {
 }
 
 impl<V: Read> LocalReader<V> {
-    /// The version that a key shows. `steps` are the cache's before the view was taken.
+    /// Returns the visible version of a key. `steps` is the cache's step count from before the view was taken.
     fn version(&self, key: &[u8], cache: &Mutex<RowCache>, steps: u64) -> Result<Option<RowVersion>> {
         let cached = cache.lock().get(self.table, key).cloned();
         let newest = match cached {
             Some(newest) => Some(newest),
             None => self.version_at(key, HybridTime::MAX)?.inspect(|newest| {
-                cache.lock().found(steps, (self.table, key.into()), newest.clone());
+                cache.lock().insert_if_current(steps, (self.table, key.into()), newest.clone());
             }),
         };
         if newest.as_ref().is_some_and(|newest| newest.time > self.at) {
@@ -174,15 +173,15 @@ impl<V: Read> LocalReader<V> {
         Ok(Some(RowVersion { time, row: self.row(key, time, value.as_ref())?.unwrap_or_default().into() }))
     }
 
-    /// The row of the version that a key shows; `None` for a delete.
+    /// Returns the row of a key's visible version, or `None` for a delete.
     fn row<'v>(&self, key: &[u8], time: HybridTime, value: &'v [u8]) -> Result<Option<&'v [u8]>> {
         if time == HybridTime::MIN && !planted(Bug::CollectedIsAbsent) {
-            return Err(too_old(self.at, self.oldest_left(key)?));
+            return Err(too_old(self.at, self.oldest_remaining(key)?));
         }
         Ok(decode::<StoredVersion<'_>>("a version", value)?.row.map(|row| row.0))
     }
 
-    fn oldest_left(&self, key: &[u8]) -> Result<HybridTime> {
+    fn oldest_remaining(&self, key: &[u8]) -> Result<HybridTime> {
         let from = keys::before_rows(self.table, key);
         let stub = keys::version(self.table, key, HybridTime::MIN, SourceTabletId(0));
         let last = self.view.scan(Space::Versions, &from, &stub).last().transpose()?;

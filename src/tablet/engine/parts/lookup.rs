@@ -1,4 +1,4 @@
-//! What was written before, as it counts for a write that is applied now.
+//! Looking up the earlier writes that the write being applied depends on.
 
 use super::copies::{Copies, TablePart};
 use super::keyspace::version_key;
@@ -6,32 +6,32 @@ use super::schemas::Schemas;
 use super::shared::Shared;
 use super::step::FillContext;
 use crate::coordinator::ReadPoint;
-use crate::mvcc::{Chain, Offer, Stamp, Truncations, VersionFate};
+use crate::mvcc::{Chain, Offer, VersionMeta, Truncations, VersionStatus};
 use crate::record::{HybridTime, LogPosition, SourceTabletId, TableId};
 use crate::tablet::Result;
 use crate::tablet::format::{StoredVersion, decode};
 use crate::tablet::keys::{self, VersionKey};
 use crate::tablet::store::{Read, Space, Store};
 
-/// What counts as an earlier row while a copy is on its way.
+/// Which rows a lookup considers while a copy is in progress.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum LookupView {
-    /// What readers see now.
-    Shown,
-    /// The rows of that copy, and what was written above them; what is shown where it has none.
+    /// The rows that readers currently see.
+    Visible,
+    /// The rows of that copy and the writes after its base, falling back to the visible rows.
     Copy,
 }
 
 /// An earlier row of a key.
 pub(crate) struct EarlierRow {
     pub(crate) row: Vec<u8>,
-    /// When it was written; a copied row's base.
+    /// The time at which it was written, or the base for a copied row.
     pub(crate) time: HybridTime,
-    /// What its server calls the transaction, where a copy may have it already; else 0.
-    pub(crate) number: u32,
+    /// The transaction's XID, if a copy may already include it. Otherwise 0.
+    pub(crate) xid: u32,
 }
 
-/// Looks up versions, and changes nothing.
+/// Read-only lookups of versions.
 pub(crate) struct Lookup<'a, S> {
     pub(crate) shared: &'a Shared<S>,
     pub(crate) copies: &'a Copies,
@@ -45,55 +45,54 @@ impl<'a, S> Lookup<'a, S> {
 }
 
 impl<S: Store> Lookup<'_, S> {
-    /// Whether the copy on its way is known to have what the transaction of this time and number wrote.
-    pub(crate) fn is_in_copy(&self, part: TablePart, (time, number): (HybridTime, u32)) -> bool {
-        if number == 0 {
+    /// Whether the copy in progress is known to include the transaction with this time and XID.
+    pub(crate) fn is_in_copy(&self, part: TablePart, (time, xid): (HybridTime, u32)) -> bool {
+        if xid == 0 {
             return false;
         }
         self.copies.base(part).filter(|base| time > *base).is_some_and(|base| {
             let truncations = self.shared.truncations();
-            truncations.seen(part.0, part.1, base).is_some_and(|seen| seen.contains(number))
+            truncations.snapshot(part.0, part.1, base).is_some_and(|seen| seen.contains(xid))
         })
     }
 
-    /// Whether rows of the table are on their way that were not here: its copy runs, or nothing is seen of it before one.
-    pub(crate) fn may_come(&self, part: TablePart) -> bool {
+    /// Whether a copy may still deliver rows of the table part: one is in progress or awaited, or the part is hidden until the next one.
+    pub(crate) fn expects_copy(&self, part: TablePart) -> bool {
         self.copies.get(part).is_some()
             || self.shared.truncations().is_hidden(part.0, part.1)
             || self.copies.is_awaited(part)
     }
 
-    /// What counts for a write that is applied now: what is shown, where it is read while the table is copied again.
+    /// Returns the view for a write that is applied now: the visible rows if readers see the table while it is recopied, otherwise the copy.
     pub(crate) fn view(&self, part: TablePart) -> LookupView {
-        let is_read = !self.copies.is_staging()
+        let is_visible = !self.copies.is_staging()
             && self.copies.get(part).is_some()
-            && self.shared.truncations().is_shown(part.0, part.1);
-        if is_read { LookupView::Shown } else { LookupView::Copy }
+            && self.shared.truncations().is_visible(part.0, part.1);
+        if is_visible { LookupView::Visible } else { LookupView::Copy }
     }
 
-    /// Whether a row that was written then stays what it is, whatever the copy on its way brings: it is of that copy or
-    /// was written above its base, and does not wait for it itself.
-    pub(crate) fn is_settled(&self, part: TablePart, key: &[u8], time: HybridTime) -> Result<bool> {
+    /// Whether the copy in progress cannot change the row written at this time. That is so if the row is from that copy, or was written after its base and has no pending fill.
+    pub(crate) fn is_final(&self, part: TablePart, key: &[u8], time: HybridTime) -> Result<bool> {
         let Some(base) = self.copies.base(part) else { return Ok(true) };
-        let waits = || self.shared.store.get(Space::Undecided, &keys::unfilled(part.0, part.1, time, key));
+        let waits = || self.shared.store.get(Space::Undecided, &keys::pending_fill(part.0, part.1, time, key));
         Ok(time == base || time > base && waits()?.is_none())
     }
 
-    /// What becomes of a version, where what the copy on its way will show counts already.
-    pub(crate) fn fate_in_copy(
+    /// Returns a version's visibility as if the copy in progress were already visible.
+    pub(crate) fn visibility_in_copy(
         &self,
         truncations: &Truncations,
         table: TableId,
-        stamp: &Stamp,
+        stamp: &VersionMeta,
         at: ReadPoint,
-    ) -> VersionFate {
+    ) -> VersionStatus {
         match self.copies.base((table, stamp.stream)) {
-            Some(base) => truncations.fate_in_copy(table, stamp, at, base),
-            None => truncations.fate(table, stamp, at),
+            Some(base) => truncations.status_in_copy(table, stamp, at, base),
+            None => truncations.status(table, stamp, at),
         }
     }
 
-    /// The newest row that a stream wrote under a key, at or below a time.
+    /// Returns the newest row that a stream wrote under a key, at or before a time.
     pub(crate) fn newest_write(
         &self,
         view: LookupView,
@@ -113,36 +112,36 @@ impl<S: Store> Lookup<'_, S> {
                 continue;
             }
             let version: StoredVersion<'_> = decode("a version", value.as_ref())?;
-            if view == LookupView::Copy && self.is_in_copy((table, stream), (found.time, version.number)) {
+            if view == LookupView::Copy && self.is_in_copy((table, stream), (found.time, version.xid)) {
                 continue;
             }
             let row = version.row.map(|row| row.0.to_vec());
             if found.time == time {
                 if let Some(row) = row {
-                    return Ok(Some(EarlierRow { row, time, number: version.number }));
+                    return Ok(Some(EarlierRow { row, time, xid: version.xid }));
                 }
                 continue;
             }
             if let Some(row) = own() {
-                return Ok(Some(EarlierRow { row, time, number: 0 }));
+                return Ok(Some(EarlierRow { row, time, xid: 0 }));
             }
             let stamp = version.stamp(found.time, stream);
-            let fate = match view {
-                LookupView::Shown => truncations.fate(table, &stamp, before),
-                LookupView::Copy => self.fate_in_copy(&truncations, table, &stamp, before),
+            let visibility = match view {
+                LookupView::Visible => truncations.status(table, &stamp, before),
+                LookupView::Copy => self.visibility_in_copy(&truncations, table, &stamp, before),
             };
-            match fate {
-                VersionFate::Counts => {
-                    return Ok(row.map(|row| EarlierRow { row, time: found.time, number: version.number }));
+            match visibility {
+                VersionStatus::Valid => {
+                    return Ok(row.map(|row| EarlierRow { row, time: found.time, xid: version.xid }));
                 }
-                VersionFate::Removed(_) => return Ok(None),
-                VersionFate::Superseded => {}
+                VersionStatus::Removed(_) => return Ok(None),
+                VersionStatus::Superseded => {}
             }
         }
-        Ok(own().map(|row| EarlierRow { row, time, number: 0 }))
+        Ok(own().map(|row| EarlierRow { row, time, xid: 0 }))
     }
 
-    /// A row as the copy with this base has it.
+    /// Returns a row of the copy with this base.
     pub(crate) fn copied_row(
         &self,
         (table, stream): TablePart,
@@ -155,8 +154,8 @@ impl<S: Store> Lookup<'_, S> {
         Ok(decode::<StoredVersion<'_>>("a version", copied.as_ref())?.row.map(|row| row.0.to_vec()))
     }
 
-    /// Whose row a key shows at a time, as far as is known now, and since when; as if nothing had been written `without`.
-    pub(crate) fn shown_at(
+    /// Returns the stream and time of the row that is visible under a key at a time, as far as is known now. Ignores versions at the time `without`.
+    pub(crate) fn visible_writer_at(
         &self,
         table: TableId,
         key: &[u8],
@@ -177,15 +176,15 @@ impl<S: Store> Lookup<'_, S> {
             let version: StoredVersion<'_> = decode("a version", value.as_ref())?;
             match chain.offer(&version.stamp(time, stream)) {
                 Offer::Best => best = Some((stream, time)),
-                Offer::Passed => {}
-                Offer::Settled => break,
+                Offer::Skipped => {}
+                Offer::Done => break,
             }
         }
-        Ok(best.filter(|_| chain.shows_row()))
+        Ok(best.filter(|_| chain.has_row()))
     }
 
-    /// The key of the first row from here on that a stream has at a time, as its copy on the way will have it.
-    pub(crate) fn first_standing(
+    /// Returns the key of the stream's first row within the bounds that exists at a time, as if the copy in progress were already visible.
+    pub(crate) fn first_live_key(
         &self,
         (table, stream): TablePart,
         from: &[u8],
@@ -194,24 +193,24 @@ impl<S: Store> Lookup<'_, S> {
     ) -> Result<Option<Vec<u8>>> {
         let truncations = self.shared.truncations();
         let at = ReadPoint { position: LogPosition(u64::MAX), time: at };
-        // The row whose newest counting version has been found.
-        let mut settled: Vec<u8> = Vec::new();
+        // The row whose newest effective version has been found.
+        let mut resolved: Vec<u8> = Vec::new();
         for entry in self.shared.store.scan(Space::Versions, from, below) {
             let (key, value) = entry?;
             let parsed = version_key(key.as_ref())?;
-            if parsed.stream != stream || parsed.time > at.time || parsed.row == settled {
+            if parsed.stream != stream || parsed.time > at.time || parsed.row == resolved {
                 continue;
             }
             let version: StoredVersion<'_> = decode("a version", value.as_ref())?;
             let stamp = version.stamp(parsed.time, stream);
-            let fate = self.fate_in_copy(&truncations, table, &stamp, at);
-            if fate == VersionFate::Superseded {
+            let visibility = self.visibility_in_copy(&truncations, table, &stamp, at);
+            if visibility == VersionStatus::Superseded {
                 continue;
             }
-            if !stamp.deleted && fate == VersionFate::Counts {
+            if !stamp.deleted && visibility == VersionStatus::Valid {
                 return Ok(Some(parsed.row.to_vec()));
             }
-            settled = parsed.row.to_vec();
+            resolved = parsed.row.to_vec();
         }
         Ok(None)
     }

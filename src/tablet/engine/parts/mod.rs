@@ -1,23 +1,23 @@
-//! What a tablet knows, each part with a type of its own. None knows the tablet as a whole: it borrows the other parts that it needs.
+//! The components of a tablet's state, each with its own type. None has access to the whole tablet: each borrows the components that it needs.
 //!
 //! | what | files |
 //! |---|---|
-//! | who may write, and up to where each stream is stored | `fencing` |
-//! | undecided branches, their records, and who wrote the same keys | `branch`, `branches`, `runs`, `chunks`, `conflicts` |
-//! | tables, and which streams write to them | `schemas`, `writers` |
-//! | copies on their way | `copies`, `load`, `abandoned_copies` |
-//! | earlier rows, cells that are filled from them, rows without a key | `lookup`, `fill`, `removals` |
-//! | reads; old versions that nobody sees any more | `shared`, `read`, `read_history`; `collect` |
-//! | the same for tables of one's own | `local_read`; `local_collect` |
-//! | what readers find in memory | `page_cache`, `watched`; `row_cache` |
-//! | what the tablet applied, for a next replica | `wal`, `wal_readers`, `histories` |
-//! | what is written atomically; keys | `step`; `keyspace` |
+//! | who may write, and how far each stream is stored | `fencing` |
+//! | undecided branches, their records, and their conflicts | `branch`, `branches`, `runs`, `chunks`, `conflicts` |
+//! | table schemas, and which streams write to each table | `schemas`, `writers` |
+//! | copies in progress | `copies`, `load`, `abandoned_copies` |
+//! | looking up earlier rows, filling cells from them, rows without a key | `lookup`, `fill`, `removals` |
+//! | reads; garbage collection | `shared`, `read`, `read_history`; `gc` |
+//! | the same for local tables | `local_read`; `local_gc` |
+//! | read caches | `page_cache`, `watched`; `row_cache` |
+//! | the change stream for downstream replicas | `wal`, `wal_readers`, `histories` |
+//! | atomic write steps; key helpers | `step`; `keyspace` |
 
 pub(super) mod abandoned_copies;
 pub(super) mod branch;
 pub(super) mod branches;
 pub(super) mod chunks;
-pub(super) mod collect;
+pub(super) mod gc;
 pub(super) mod conflicts;
 pub(super) mod copies;
 pub(super) mod fencing;
@@ -25,7 +25,7 @@ pub(super) mod fill;
 pub(super) mod histories;
 pub(super) mod keyspace;
 pub(super) mod load;
-pub(super) mod local_collect;
+pub(super) mod local_gc;
 pub(super) mod local_read;
 pub(super) mod lookup;
 pub(super) mod page_cache;

@@ -1,14 +1,11 @@
-//! Pages that scans have read, kept for the next scan. The store takes ten times as long for a row, and longer the more versions it has.
+//! A cache of the pages that scans have read. Reading a row from the store takes ten times as long, and longer the more versions it has.
 //!
-//! A page holds the rows of a range of keys at a read point, and knows the keys that may show something else at a later one: those
-//! that had a version above it, and those that were written since. A later reader asks the store for these alone. Where they are
-//! many, or a truncation or switch has come, the page is read anew.
+//! A page contains the rows of a key range at a read point, and tracks the keys that may differ at a later one: those that had a newer version, and those written since. A later reader fetches only these from the store. If there are many of them, or there has been a truncation or a switch, the page is read again.
 //!
-//! No write is missed. A reader claims its range *before* it takes its view of the store, and a writer names its keys *after* it has
-//! written them, before the tablet says that it has heard them.
+//! No write is missed: a reader reserves its range *before* it takes its view of the store, and a writer reports its keys *after* it has written them, but before the tablet advances its received position.
 
 use crate::coordinator::ReadPoint;
-use crate::limits::{PAGE_CACHE_IDLE_LOOKS, SCAN_PAGE_BYTES};
+use crate::limits::{PAGE_CACHE_IDLE_TICKS, SCAN_PAGE_BYTES};
 use crate::mvcc::Truncations;
 use crate::planted::{Bug, planted};
 use crate::record::{HybridTime, PackedRows, SourceTabletId, TableId};
@@ -20,28 +17,29 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 
-/// A search for one key costs as much as a scan of so many.
-const ROWS_FOR_A_SEARCH: usize = 32;
-/// Changed keys that a page of any size puts up with, and one that is being read.
+/// A seek to one key costs as much as scanning this many rows.
+const ROWS_PER_SEEK: usize = 32;
+/// How many changed keys a page of any size tolerates, and how many a page that is being read tracks.
 const CHANGED_MAX: (usize, usize) = (8, 4_096);
-/// What a page takes of the memory beside its rows.
+/// The memory that a page uses in addition to its rows.
 const PAGE_OVERHEAD_BYTES: usize = 1 << 10;
 
 /// Reads one table at one read point, in one view of the store.
 pub(crate) trait RowReader {
-    /// Adds the rows whose versions lie within these bounds, until `found` is full.
-    fn rows(&self, from: Vec<u8>, below: &[u8], found: &mut Found) -> Result;
+    /// Adds the rows whose versions are within these bounds, until `found` is full.
+    fn rows(&self, from: Vec<u8>, below: &[u8], found: &mut ScanOutput) -> Result;
 }
 
-pub(crate) struct Found {
+/// The rows that a scan has collected, and its limits.
+pub(crate) struct ScanOutput {
     pub(crate) rows: PackedRows,
     pub(crate) max_rows: usize,
     pub(crate) max_bytes: usize,
-    /// The keys that have a version above the read point.
+    /// The keys that have a version after the read point.
     pub(crate) changed: ChangedKeys,
 }
 
-impl Found {
+impl ScanOutput {
     pub(crate) fn up_to(max_bytes: usize) -> Self {
         Self { rows: PackedRows::default(), max_rows: usize::MAX, max_bytes, changed: ChangedKeys::default() }
     }
@@ -56,32 +54,32 @@ impl Found {
 #[derive(Default)]
 pub(crate) struct ChangedKeys {
     keys: BTreeSet<ByteView>,
-    /// There are more than these.
-    are_too_many: bool,
+    /// Whether there are more changed keys than `keys` contains.
+    has_overflowed: bool,
 }
 
 impl ChangedKeys {
     pub(crate) fn add(&mut self, key: &[u8]) {
-        self.are_too_many |= self.keys.len() >= CHANGED_MAX.1;
-        if !self.are_too_many && !self.keys.contains(key) {
+        self.has_overflowed |= self.keys.len() >= CHANGED_MAX.1;
+        if !self.has_overflowed && !self.keys.contains(key) {
             self.keys.insert(key.into());
         }
     }
 
-    fn are_few_for(&self, rows: &PackedRows) -> bool {
-        !self.are_too_many && self.keys.len() <= CHANGED_MAX.0.max(rows.len() / ROWS_FOR_A_SEARCH)
+    fn is_small_for(&self, rows: &PackedRows) -> bool {
+        !self.has_overflowed && self.keys.len() <= CHANGED_MAX.0.max(rows.len() / ROWS_PER_SEEK)
     }
 }
 
-/// What a scan reads.
+/// The table and read point of a scan.
 pub(crate) struct Scan {
     pub(crate) table: TableId,
     pub(crate) at: ReadPoint,
-    /// A page is kept only where the read point sees all of the table's.
+    /// A page is cached only if the read point sees all of the table's truncations.
     pub(crate) truncations: Arc<Truncations>,
 }
 
-/// The keys of a table above one, which is empty for all; up to another, or to the end.
+/// The keys of a table after `after` (empty for the start), up to and including `through` (`None` for the end).
 #[derive(Clone)]
 struct Range {
     after: ByteView,
@@ -98,20 +96,20 @@ impl Range {
 
 struct Page {
     through: Option<ByteView>,
-    /// `None` while a reader has claimed it.
-    held: Option<Held>,
+    /// `None` while a reader has reserved the page.
+    cached: Option<CachedRows>,
     changed: ChangedKeys,
 }
 
-struct Held {
+struct CachedRows {
     rows: Arc<PackedRows>,
     at: ReadPoint,
     truncations: Arc<Truncations>,
-    /// When it was read last.
-    look: u64,
+    /// The tick at which the page was last read.
+    last_read_tick: u64,
 }
 
-impl Held {
+impl CachedRows {
     fn is_before(&self, scan: &Scan) -> bool {
         self.at.position <= scan.at.position && self.at.time <= scan.at.time
     }
@@ -125,44 +123,44 @@ impl Held {
     }
 }
 
-/// A range that one reader reads, and its page unless it is new.
-struct Claim {
+/// A range that one reader has reserved, and its previous contents if it was cached.
+struct Reservation {
     range: Range,
-    before: Option<(Held, ChangedKeys)>,
+    before: Option<(CachedRows, ChangedKeys)>,
 }
 
-/// What the reader makes of it.
-struct Renewed {
-    held: Held,
+/// A reserved page, brought up to date by its reader.
+struct Refreshed {
+    cached: CachedRows,
     through: Option<ByteView>,
     changed: ChangedKeys,
 }
 
 #[derive(Default)]
 struct Pages {
-    /// By the key that each follows. They do not overlap.
+    /// Each table's pages, by the key that each starts after. Pages do not overlap.
     tables: BTreeMap<TableId, BTreeMap<ByteView, Page>>,
     bytes: usize,
-    looks: u64,
+    ticks: u64,
 }
 
 pub(crate) struct PageCache {
     pages: Mutex<Pages>,
-    most_bytes: usize,
+    capacity_bytes: usize,
 }
 
-/// The keys of a write, as far as their tables were scanned when it began.
-pub(crate) struct Written {
+/// The keys of a write, limited to the tables that were cached when it started.
+pub(crate) struct WriteSet {
     tables: Vec<TableId>,
     keys: Vec<(TableId, ByteView)>,
 }
 
 impl PageCache {
-    pub(crate) fn new(most_bytes: usize) -> Self {
-        Self { pages: Mutex::default(), most_bytes }
+    pub(crate) fn new(capacity_bytes: usize) -> Self {
+        Self { pages: Mutex::default(), capacity_bytes }
     }
 
-    /// The next rows after a key. `open` takes a view of the store.
+    /// Returns the next rows after a key. `open` takes a view of the store.
     pub(crate) fn read<R: RowReader>(
         &self,
         scan: &Scan,
@@ -172,12 +170,12 @@ impl PageCache {
     ) -> Result<PackedRows> {
         let mut after = ByteView::from(after);
         loop {
-            let Some(claim) = self.pages.lock().claim(scan, &after) else {
+            let Some(reservation) = self.pages.lock().reserve(scan, &after) else {
                 return Ok(read_range(&open()?, scan.table, &Range { after, through: None }, max_bytes)?.rows);
             };
-            let start = claim.range.after.clone();
-            let renewed = open().and_then(|reader| renew(&reader, scan, claim, max_bytes));
-            let page = self.pages.lock().give_back(scan.table, &start, renewed, self.most_bytes);
+            let start = reservation.range.after.clone();
+            let refreshed = open().and_then(|reader| refresh(&reader, scan, reservation, max_bytes));
+            let page = self.pages.lock().release(scan.table, &start, refreshed, self.capacity_bytes);
             let (rows, through) = page?;
             let mut rows = PackedRows::following(rows, &after, max_bytes);
             match through {
@@ -190,31 +188,31 @@ impl PageCache {
         }
     }
 
-    /// The row of one key, if a page can say that it has this one or none. It does not block.
+    /// Returns the row of one key (or no row), if a cached page is current for that key. Does not block.
     pub(crate) fn row(&self, scan: &Scan, key: &[u8]) -> Option<PackedRows> {
         let (pages, key) = (self.pages.try_lock()?, ByteView::from(key));
         let (_, page) = pages.tables.get(&scan.table)?.range::<ByteView, _>(..&key).next_back()?;
-        let held = page.held.as_ref().filter(|held| held.is_before(scan) && held.has_truncations_of(scan))?;
-        let is_unchanged = !page.changed.are_too_many && !page.changed.keys.contains(&key);
+        let cached = page.cached.as_ref().filter(|held| held.is_before(scan) && held.has_truncations_of(scan))?;
+        let is_unchanged = !page.changed.has_overflowed && !page.changed.keys.contains(&key);
         (is_unchanged && page.through.as_ref().is_none_or(|last| key <= *last)).then(|| {
             let mut found = PackedRows::default();
-            held.rows.find(&key).into_iter().for_each(|row| found.push(row));
+            cached.rows.find(&key).into_iter().for_each(|row| found.push(row));
             found
         })
     }
 
-    /// Versions are about to be written or deleted; tell [`Self::written`] once they are.
-    pub(crate) fn writing<'a>(&self, versions: impl Iterator<Item = &'a [u8]>) -> Written {
+    /// Collects the keys of versions that are about to be written or deleted. Pass the result to [`Self::written`] afterwards.
+    pub(crate) fn writing<'a>(&self, versions: impl Iterator<Item = &'a [u8]>) -> WriteSet {
         let tables: Vec<_> = self.pages.lock().tables.keys().copied().collect();
         let versions = versions.take_while(|_| !tables.is_empty()).filter_map(VersionKey::parse);
         let scanned = versions.filter(|version| tables.binary_search(&version.table).is_ok());
-        Written { keys: scanned.map(|version| (version.table, version.row.into())).collect(), tables }
+        WriteSet { keys: scanned.map(|version| (version.table, version.row.into())).collect(), tables }
     }
 
-    pub(crate) fn written(&self, written: &Written) {
+    pub(crate) fn written(&self, written: &WriteSet) {
         let Pages { tables, bytes, .. } = &mut *self.pages.lock();
         for (_, pages) in tables.iter_mut().filter(|(table, _)| written.tables.binary_search(table).is_err()) {
-            pages.values_mut().for_each(|page| page.changed.are_too_many = true);
+            pages.values_mut().for_each(|page| page.changed.has_overflowed = true);
         }
         for (table, key) in written.keys.iter().filter(|_| !planted(Bug::PageMissesWrite)) {
             let Some(pages) = tables.get_mut(table) else { continue };
@@ -222,104 +220,104 @@ impl PageCache {
             if page.through.as_ref().is_none_or(|through| key <= through) {
                 page.changed.add(key);
             }
-            if let Some(held) = page.held.as_ref().filter(|held| !page.changed.are_few_for(&held.rows)) {
-                *bytes -= held.bytes();
+            if let Some(cached) = page.cached.as_ref().filter(|held| !page.changed.is_small_for(&held.rows)) {
+                *bytes -= cached.bytes();
                 let after = after.clone();
                 pages.remove(&after);
             }
         }
     }
 
-    /// About [`crate::limits::TIDY_LOOK_EVERY`] has passed.
-    pub(crate) fn look(&self) {
+    /// Evicts idle pages. Called about every [`crate::limits::CLEANUP_INTERVAL`].
+    pub(crate) fn tick(&self) {
         let mut pages = self.pages.lock();
-        pages.looks += 1;
-        // Where room is scarce, what is scanned now goes before what was.
-        let is_full = pages.bytes + 2 * SCAN_PAGE_BYTES > self.most_bytes;
-        pages.drop_idle(if is_full { PAGE_CACHE_IDLE_LOOKS.0 } else { PAGE_CACHE_IDLE_LOOKS.1 });
+        pages.ticks += 1;
+        // When the cache is full, evict sooner to make space for current scans.
+        let is_full = pages.bytes + 2 * SCAN_PAGE_BYTES > self.capacity_bytes;
+        pages.evict_idle(if is_full { PAGE_CACHE_IDLE_TICKS.0 } else { PAGE_CACHE_IDLE_TICKS.1 });
     }
 }
 
 impl Pages {
-    /// `None` where another reader has the range, or a later one had.
-    fn claim(&mut self, scan: &Scan, after: &ByteView) -> Option<Claim> {
+    /// Reserves the range after a key. Returns `None` if another reader has reserved it, or it is cached at a later read point.
+    fn reserve(&mut self, scan: &Scan, after: &ByteView) -> Option<Reservation> {
         let pages = self.tables.entry(scan.table).or_default();
         let covering = pages.range_mut::<ByteView, _>((Unbounded, Included(after))).next_back();
         if let Some((start, page)) = covering.filter(|(_, page)| page.through.as_ref().is_none_or(|last| after < last))
         {
-            let held = page.held.take_if(|held| held.is_before(scan))?;
-            self.bytes -= held.bytes();
+            let cached = page.cached.take_if(|held| held.is_before(scan))?;
+            self.bytes -= cached.bytes();
             let changed = std::mem::take(&mut page.changed);
-            let is_good = held.has_truncations_of(scan)
-                && changed.are_few_for(&held.rows)
-                && held.rows.bytes() <= 2 * SCAN_PAGE_BYTES;
-            if is_good {
+            let is_reusable = cached.has_truncations_of(scan)
+                && changed.is_small_for(&cached.rows)
+                && cached.rows.bytes() <= 2 * SCAN_PAGE_BYTES;
+            if is_reusable {
                 let range = Range { after: start.clone(), through: page.through.clone() };
-                return Some(Claim { range, before: Some((held, changed)) });
+                return Some(Reservation { range, before: Some((cached, changed)) });
             }
             let start = start.clone();
             pages.remove(&start);
         }
         let through = pages.range::<ByteView, _>((Excluded(after), Unbounded)).next().map(|(next, _)| next.clone());
-        pages.insert(after.clone(), Page { through: through.clone(), held: None, changed: ChangedKeys::default() });
-        Some(Claim { range: Range { after: after.clone(), through }, before: None })
+        pages.insert(after.clone(), Page { through: through.clone(), cached: None, changed: ChangedKeys::default() });
+        Some(Reservation { range: Range { after: after.clone(), through }, before: None })
     }
 
-    /// Ends a claim, and keeps the page if it is worth it. Answers its rows and its last key.
-    fn give_back(
+    /// Ends a reservation, and caches the page if that is worthwhile. Returns its rows and its last key.
+    fn release(
         &mut self,
         table: TableId,
         start: &ByteView,
-        renewed: Result<Renewed>,
-        most_bytes: usize,
+        refreshed: Result<Refreshed>,
+        capacity_bytes: usize,
     ) -> Result<(Arc<PackedRows>, Option<ByteView>)> {
         let pages = self.tables.entry(table).or_default();
-        let meanwhile = pages.remove(start).map(|claimed| claimed.changed).unwrap_or_default();
-        let Renewed { held, through, mut changed } = renewed?;
-        changed.are_too_many |= meanwhile.are_too_many;
+        let meanwhile = pages.remove(start).map(|reserved| reserved.changed).unwrap_or_default();
+        let Refreshed { cached: held, through, mut changed } = refreshed?;
+        changed.has_overflowed |= meanwhile.has_overflowed;
         changed.keys.extend(meanwhile.keys);
         changed.keys.retain(|key| through.as_ref().is_none_or(|through| key <= through));
-        let answer = (Arc::clone(&held.rows), through.clone());
-        if changed.are_few_for(&held.rows) && self.bytes + held.bytes() <= most_bytes {
+        let result = (Arc::clone(&held.rows), through.clone());
+        if changed.is_small_for(&held.rows) && self.bytes + held.bytes() <= capacity_bytes {
             self.bytes += held.bytes();
-            pages.insert(start.clone(), Page { through, held: Some(Held { look: self.looks, ..held }), changed });
+            pages.insert(start.clone(), Page { through, cached: Some(CachedRows { last_read_tick: self.ticks, ..held }), changed });
         }
-        Ok(answer)
+        Ok(result)
     }
 
-    fn drop_idle(&mut self, looks: u64) {
-        let is_idle = |held: &&Held| held.look + looks < self.looks;
+    fn evict_idle(&mut self, max_idle_ticks: u64) {
+        let is_idle = |cached: &&CachedRows| cached.last_read_tick + max_idle_ticks < self.ticks;
         self.tables.retain(|_, pages| {
-            pages.retain(|_, page| page.held.as_ref().filter(is_idle).map(|idle| self.bytes -= idle.bytes()).is_none());
+            pages.retain(|_, page| page.cached.as_ref().filter(is_idle).map(|idle| self.bytes -= idle.bytes()).is_none());
             !pages.is_empty()
         });
     }
 }
 
-fn read_range(reader: &impl RowReader, table: TableId, range: &Range, max_bytes: usize) -> Result<Found> {
-    let ((from, below), mut found) = (range.versions(table), Found::up_to(max_bytes));
+fn read_range(reader: &impl RowReader, table: TableId, range: &Range, max_bytes: usize) -> Result<ScanOutput> {
+    let ((from, below), mut found) = (range.versions(table), ScanOutput::up_to(max_bytes));
     reader.rows(from, &below, &mut found).map(|()| found)
 }
 
-/// The claimed page at the scan's read point.
-fn renew(reader: &impl RowReader, scan: &Scan, claim: Claim, max_bytes: usize) -> Result<Renewed> {
-    let Claim { range, before } = claim;
-    let Found { mut rows, changed, .. } = match before {
-        Some((held, changed)) if changed.keys.is_empty() => {
-            return Ok(Renewed { held, through: range.through, changed });
+/// Brings a reserved page up to the scan's read point.
+fn refresh(reader: &impl RowReader, scan: &Scan, reservation: Reservation, max_bytes: usize) -> Result<Refreshed> {
+    let Reservation { range, before } = reservation;
+    let ScanOutput { mut rows, changed, .. } = match before {
+        Some((cached, changed)) if changed.keys.is_empty() => {
+            return Ok(Refreshed { cached, through: range.through, changed });
         }
-        Some((held, changed)) => patched(reader, scan.table, &held.rows, &changed)?,
+        Some((cached, changed)) => patched(reader, scan.table, &cached.rows, &changed)?,
         None => read_range(reader, scan.table, &range, max_bytes)?,
     };
     let through = rows.last().filter(|_| rows.more).map(|last| last.key.into()).or(range.through);
     rows.more = false;
     rows.shrink_to_fit();
-    let held = Held { rows: Arc::new(rows), at: scan.at, truncations: Arc::clone(&scan.truncations), look: 0 };
-    Ok(Renewed { held, through, changed })
+    let cached = CachedRows { rows: Arc::new(rows), at: scan.at, truncations: Arc::clone(&scan.truncations), last_read_tick: 0 };
+    Ok(Refreshed { cached, through, changed })
 }
 
-fn patched(reader: &impl RowReader, table: TableId, before: &PackedRows, changed: &ChangedKeys) -> Result<Found> {
-    let (mut found, mut before) = (Found::up_to(usize::MAX), before.iter().peekable());
+fn patched(reader: &impl RowReader, table: TableId, before: &PackedRows, changed: &ChangedKeys) -> Result<ScanOutput> {
+    let (mut found, mut before) = (ScanOutput::up_to(usize::MAX), before.iter().peekable());
     for key in &changed.keys {
         while let Some(row) = before.next_if(|row| row.key < &key[..]) {
             found.rows.push(row);

@@ -1,12 +1,12 @@
 //! Reading a page of rows at a read point.
 
 use super::keyspace::version_key;
-use super::page_cache::{Found, RowReader, Scan};
+use super::page_cache::{ScanOutput, RowReader, Scan};
 use super::shared::Shared;
 use super::{local_read, read_history};
 use crate::coordinator::ReadPoint;
 use crate::limits::PAGE_BYTES;
-use crate::mvcc::{Chain, Offer, Stamp, Truncations};
+use crate::mvcc::{Chain, Offer, VersionMeta, Truncations};
 use crate::planted::{Bug, planted};
 use crate::record::{Key, PackedRow, PackedRows, SourceTabletId, TableId};
 use crate::tablet::format::{StoredVersion, decode, decode_row};
@@ -16,11 +16,10 @@ use crate::tablet::{KeyRange, LocalRead, LocalRows, ReadPage, ReadRequest, Resul
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// Versions of a key that do not matter are stepped over one by one up to this many, then by a new search: a search
-/// costs about as much as this many steps. Where keys keep needing searches, fewer steps are tried first.
-const STEPS_BEFORE_SEARCH: usize = 16;
+/// How many irrelevant versions of a key are skipped one by one before seeking. A seek costs about as much as this many steps. If keys keep needing seeks, fewer steps are tried first.
+const STEPS_BEFORE_SEEK: usize = 16;
 
-/// Reads a page; the tablet has heard the log up to the read point. With `only`, what other streams brought has never been.
+/// Reads a page. The tablet must have received the transaction log up to the read point. If `only` is set, other streams' versions are ignored.
 pub(crate) fn page<S: Store>(
     shared: &Shared<S>,
     request: &ReadRequest,
@@ -30,7 +29,7 @@ pub(crate) fn page<S: Store>(
         return Ok(ReadPage::from(&packed(shared, request)?));
     }
     let reader = VersionReader::open(shared, request, shared.truncations(), only)?;
-    let ((from, below), mut page) = (bounds(request), GrowingPage::up_to(request.max_bytes));
+    let ((from, below), mut page) = (bounds(request), PageBuilder::up_to(request.max_bytes));
     if request.history {
         read_history::read(&reader, (&from, &below), request.key.is_some(), &mut page)?;
     } else {
@@ -39,7 +38,7 @@ pub(crate) fn page<S: Store>(
     Ok(page.page)
 }
 
-/// As [`page`], of the newest versions.
+/// Like [`page`], but returns packed rows and does not support history reads.
 pub(crate) fn packed<S: Store>(shared: &Shared<S>, request: &ReadRequest) -> Result<PackedRows> {
     let ReadRequest { table, at, key, after, history, max_bytes } = request.clone();
     if history {
@@ -48,27 +47,27 @@ pub(crate) fn packed<S: Store>(shared: &Shared<S>, request: &ReadRequest) -> Res
     if table.is_local() {
         let range = KeyRange { after, ..KeyRange::default() };
         let range = LocalRows::Range { range, max_rows: usize::MAX, max_bytes };
-        let rows = key.map_or(range, |key| LocalRows::Keys { keys: vec![key], whole: true });
+        let rows = key.map_or(range, |key| LocalRows::Keys { keys: vec![key], with_rows: true });
         return local_read::read(shared, &LocalRead { table, at, rows });
     }
     let (scan, max_bytes) = (Scan { table, at, truncations: shared.truncations() }, max_bytes.min(PAGE_BYTES));
     let open = || VersionReader::open(shared, request, Arc::clone(&scan.truncations), None);
-    if key.is_none() && scan.truncations.are_all_seen(table, at) {
+    if key.is_none() && scan.truncations.are_all_visible(table, at) {
         return shared.store.pages.read(&scan, &after.unwrap_or_default().0, max_bytes, open);
     }
-    let ((from, below), mut found) = (bounds(request), Found::up_to(max_bytes));
+    let ((from, below), mut found) = (bounds(request), ScanOutput::up_to(max_bytes));
     open()?.rows(from, &below, &mut found).map(|()| found.rows)
 }
 
-/// As [`packed`], where the page cache has the one key that is asked for. It does not block.
+/// Like [`packed`], but returns `None` unless the request is for one key that the page cache has. Does not block.
 pub(crate) fn cached<S>(shared: &Shared<S>, request: &ReadRequest) -> Option<PackedRows> {
-    let (&ReadRequest { table, at, .. }, kept) = (request, shared.kept());
+    let (&ReadRequest { table, at, .. }, horizon) = (request, shared.horizon());
     let key = request.key.as_ref().filter(|_| !request.history && request.after.is_none() && !table.is_local())?;
-    let is_kept = kept.position <= at.position && kept.time <= at.time;
-    shared.store.pages.row(&Scan { table, at, truncations: shared.truncations() }, &key.0).filter(|_| is_kept)
+    let is_retained = horizon.position <= at.position && horizon.time <= at.time;
+    shared.store.pages.row(&Scan { table, at, truncations: shared.truncations() }, &key.0).filter(|_| is_retained)
 }
 
-/// Of the versions that a request asks for.
+/// Returns the bounds of the version keys that a request covers.
 fn bounds(request: &ReadRequest) -> (Vec<u8>, Vec<u8>) {
     let (mut from, mut below) = keys::table_versions(request.table);
     if let Some(after) = &request.after {
@@ -81,18 +80,18 @@ fn bounds(request: &ReadRequest) -> (Vec<u8>, Vec<u8>) {
     (from, below)
 }
 
-/// Where rows go.
+/// The destination of a scan's rows.
 trait Sink {
-    /// Takes the row that a key shows; whether it is full.
-    fn row(&mut self, key: &[u8], stamp: &Stamp, row: &[u8]) -> Result<bool>;
+    /// Accepts a key's visible row. Returns whether the sink is full.
+    fn row(&mut self, key: &[u8], stamp: &VersionMeta, row: &[u8]) -> Result<bool>;
 
-    /// The key has a version above the read point.
+    /// Reports that the key has a version after the read point.
     fn changes_later(&mut self, _key: &[u8]) {}
 }
 
-impl Sink for Found {
+impl Sink for ScanOutput {
     #[inline]
-    fn row(&mut self, key: &[u8], stamp: &Stamp, row: &[u8]) -> Result<bool> {
+    fn row(&mut self, key: &[u8], stamp: &VersionMeta, row: &[u8]) -> Result<bool> {
         self.rows.push(PackedRow { key, row, time: stamp.time });
         Ok(self.is_full())
     }
@@ -104,13 +103,13 @@ impl Sink for Found {
     }
 }
 
-pub(super) struct GrowingPage {
+pub(super) struct PageBuilder {
     pub(super) page: ReadPage,
     pub(super) bytes: usize,
     pub(super) max_bytes: usize,
 }
 
-impl GrowingPage {
+impl PageBuilder {
     fn up_to(max_bytes: usize) -> Self {
         Self { page: ReadPage::default(), bytes: 0, max_bytes: max_bytes.min(PAGE_BYTES) }
     }
@@ -124,8 +123,8 @@ impl GrowingPage {
     }
 }
 
-impl Sink for GrowingPage {
-    fn row(&mut self, key: &[u8], &Stamp { time, position, stream, .. }: &Stamp, row: &[u8]) -> Result<bool> {
+impl Sink for PageBuilder {
+    fn row(&mut self, key: &[u8], &VersionMeta { time, position, stream, .. }: &VersionMeta, row: &[u8]) -> Result<bool> {
         self.bytes += key.len() + row.len();
         let (key, row) = (Key(Bytes::copy_from_slice(key)), Some(decode_row(row)?));
         self.page.rows.push(VersionedRow { key, row, time, position, stream });
@@ -133,7 +132,7 @@ impl Sink for GrowingPage {
     }
 }
 
-/// A replicated table at a read point.
+/// Reads a replicated table at a read point.
 pub(super) struct VersionReader<V> {
     pub(super) view: V,
     pub(super) table: TableId,
@@ -142,17 +141,16 @@ pub(super) struct VersionReader<V> {
     only: Option<SourceTabletId>,
 }
 
-/// The version that a key shows so far.
+/// The best candidate so far for a key's visible version.
 struct Best<T> {
     value: T,
-    /// The row is what the value ends with.
+    /// The length of the row, which is at the end of the value.
     row_bytes: usize,
-    stamp: Stamp,
+    stamp: VersionMeta,
 }
 
 impl<V: Read> VersionReader<V> {
-    /// The truncations come first: one that is forgotten later has removed nothing that the view still shows. Those of the read point
-    /// are known, because it was heard. What was dropped before the view was taken lies below the horizon that is asked after it.
+    /// The order matters. The truncations are taken before the view, so one that is garbage-collected later has removed nothing that the view still contains. They include those of the read point, because its position has been received. The horizon is checked after the view is taken, so it covers everything deleted before that.
     fn open<S: Store<View = V>>(
         shared: &Shared<S>,
         &ReadRequest { table, at, .. }: &ReadRequest,
@@ -160,37 +158,37 @@ impl<V: Read> VersionReader<V> {
         only: Option<SourceTabletId>,
     ) -> Result<Self> {
         let view = shared.store.view();
-        let kept = shared.kept();
-        if at.position < kept.position || at.time < kept.time {
+        let horizon = shared.horizon();
+        if at.position < horizon.position || at.time < horizon.time {
             return Err(TabletError::TooOld {
-                asked: format!("{} at {}", at.position, at.time),
-                kept: format!("{} at {}", kept.position, kept.time),
+                requested: format!("{} at {}", at.position, at.time),
+                oldest: format!("{} at {}", horizon.position, horizon.time),
             });
         }
         Ok(Self { view, table, at, truncations, only })
     }
 
-    /// The row that each key shows.
+    /// Passes each key's visible row to the sink.
     fn each_row(&self, mut from: Vec<u8>, below: &[u8], sink: &mut impl Sink) -> Result {
         let (table, at, truncations) = (self.table, self.at, &*self.truncations);
         let mut row: Vec<u8> = Vec::new();
         let mut chain: Option<Chain<'_>> = None;
         let mut best: Option<Best<V::Slice>> = None;
-        let (mut patience, mut searched) = (STEPS_BEFORE_SEARCH, false);
+        let (mut step_limit, mut did_seek) = (STEPS_BEFORE_SEEK, false);
         'search: loop {
             let mut steps = 0;
             for entry in self.view.scan(Space::Versions, &from, below) {
                 let (key, value) = entry?;
-                let VersionKey { row: of, time, stream, .. } = version_key(key.as_ref())?;
-                if chain.is_none() || of != row {
-                    if settle(&row, chain.take(), best.take(), sink)? {
+                let VersionKey { row: row_key, time, stream, .. } = version_key(key.as_ref())?;
+                if chain.is_none() || row_key != row {
+                    if emit_row(&row, chain.take(), best.take(), sink)? {
                         return Ok(());
                     }
-                    if !std::mem::take(&mut searched) {
-                        patience = (patience * 2).min(STEPS_BEFORE_SEARCH);
+                    if !std::mem::take(&mut did_seek) {
+                        step_limit = (step_limit * 2).min(STEPS_BEFORE_SEEK);
                     }
                     row.clear();
-                    row.extend_from_slice(of);
+                    row.extend_from_slice(row_key);
                     chain = Some(Chain::new(table, at, truncations));
                     steps = 0;
                 }
@@ -201,8 +199,8 @@ impl<V: Read> VersionReader<V> {
                 }
                 if time > at.time {
                     sink.changes_later(&row);
-                    if steps > patience {
-                        (patience, searched) = ((patience / 2).max(1), true);
+                    if steps > step_limit {
+                        (step_limit, did_seek) = ((step_limit / 2).max(1), true);
                         from = keys::version(table, &row, at.time, SourceTabletId(0));
                         continue 'search;
                     }
@@ -212,36 +210,36 @@ impl<V: Read> VersionReader<V> {
                 let (stamp, row_bytes) = (version.stamp(time, stream), version.row.map_or(0, |row| row.0.len()));
                 match chain.offer(&stamp) {
                     Offer::Best => best = Some(Best { value, row_bytes, stamp }),
-                    Offer::Passed if stamp.position > at.position => sink.changes_later(&row),
-                    Offer::Settled if steps > patience => {
-                        (patience, searched) = ((patience / 2).max(1), true);
+                    Offer::Skipped if stamp.position > at.position => sink.changes_later(&row),
+                    Offer::Done if steps > step_limit => {
+                        (step_limit, did_seek) = ((step_limit / 2).max(1), true);
                         from = keys::past_row(table, &row);
                         continue 'search;
                     }
-                    Offer::Passed | Offer::Settled => {}
+                    Offer::Skipped | Offer::Done => {}
                 }
             }
-            settle(&row, chain.take(), best.take(), sink)?;
+            emit_row(&row, chain.take(), best.take(), sink)?;
             return Ok(());
         }
     }
 }
 
-/// Hands over what a key shows; whether the sink is full.
+/// Passes a key's visible row, if any, to the sink. Returns whether the sink is full.
 #[inline]
-fn settle(
+fn emit_row(
     key: &[u8],
     chain: Option<Chain<'_>>,
     best: Option<Best<impl AsRef<[u8]>>>,
     sink: &mut impl Sink,
 ) -> Result<bool> {
-    let Some(best) = best.filter(|_| chain.is_some_and(|chain| chain.shows_row())) else { return Ok(false) };
+    let Some(best) = best.filter(|_| chain.is_some_and(|chain| chain.has_row())) else { return Ok(false) };
     let value = best.value.as_ref();
     sink.row(key, &best.stamp, &value[value.len() - best.row_bytes..])
 }
 
 impl<V: Read> RowReader for VersionReader<V> {
-    fn rows(&self, from: Vec<u8>, below: &[u8], found: &mut Found) -> Result {
+    fn rows(&self, from: Vec<u8>, below: &[u8], found: &mut ScanOutput) -> Result {
         self.each_row(from, below, found)
     }
 }

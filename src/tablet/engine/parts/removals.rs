@@ -1,6 +1,6 @@
-//! Removals of rows without a key that are owed. `operations/removal.rs` has the rule.
+//! Pending removals of rows without a key. See `operations/removal.rs` for the rule.
 
-use super::copies::{TablePart, part_of};
+use super::copies::{TablePart, parse_part};
 use super::keyspace::scan;
 use super::lookup::Lookup;
 use crate::limits::REMOVAL_HINTS_MAX;
@@ -11,37 +11,36 @@ use crate::tablet::{Result, TabletError};
 use rustc_hash::FxHashMap;
 use std::collections::BTreeMap;
 
-/// What is known in memory of removals.
+/// The in-memory state of removals.
 #[derive(Default, Debug)]
 pub(crate) struct Removals {
-    /// How many are owed, by table and stream; none of them is zero.
-    owed: BTreeMap<TablePart, u64>,
-    /// The row of each content that was removed last. Those before it are mostly gone: without this, removing many
-    /// identical rows one by one would look at every one that is gone already.
+    /// The number of pending removals, by table part. Never zero.
+    pending: BTreeMap<TablePart, u64>,
+    /// The last removed row for each content. The rows before it are mostly deleted, so without this hint, removing many identical rows one by one would rescan all those already removed.
     last: FxHashMap<(TableId, Vec<u8>), Vec<u8>>,
 }
 
 impl Removals {
     pub(crate) fn recover<S: Store>(store: &S) -> Result<Self> {
         let mut removals = Self::default();
-        for entry in scan(store, KeyKind::Owed) {
-            removals.owe(part_of(entry?.0.as_ref())?.0);
+        for entry in scan(store, KeyKind::PendingRemoval) {
+            removals.add_pending(parse_part(entry?.0.as_ref())?.0);
         }
         Ok(removals)
     }
 
-    pub(crate) fn owe(&mut self, part: TablePart) {
-        *self.owed.entry(part).or_default() += 1;
+    pub(crate) fn add_pending(&mut self, part: TablePart) {
+        *self.pending.entry(part).or_default() += 1;
     }
 
-    pub(crate) fn owes(&self, part: TablePart) -> bool {
-        self.owed.contains_key(&part)
+    pub(crate) fn has_pending(&self, part: TablePart) -> bool {
+        self.pending.contains_key(&part)
     }
 
-    /// Refuses a stream that removed a row which is not here.
+    /// Rejects a stream that removed a row that the tablet does not have.
     pub(crate) fn check<S: Store>(&self, lookup: &Lookup<'_, S>, stream: SourceTabletId) -> Result {
-        let owed = self.owed.keys().find(|(table, of)| *of == stream && !lookup.may_come((*table, stream)));
-        let Some((table, _)) = owed else { return Ok(()) };
+        let pending = self.pending.keys().find(|(table, part_stream)| *part_stream == stream && !lookup.expects_copy((*table, stream)));
+        let Some((table, _)) = pending else { return Ok(()) };
         let name = lookup.schemas.name(*table);
         Err(TabletError::Refused(format!(
             "stream {stream} removed a row of table {name}, which has no primary key, and no such row is here: a column of \
@@ -49,8 +48,8 @@ impl Removals {
         ).into()))
     }
 
-    /// The key of a row of this content that is there at a time.
-    pub(crate) fn standing<S: Store>(
+    /// Returns the key of a row with this content that exists at a time.
+    pub(crate) fn find_live_row<S: Store>(
         &mut self,
         lookup: &Lookup<'_, S>,
         part: TablePart,
@@ -62,10 +61,10 @@ impl Removals {
         let last = self.last.get(&hint).map(|last| keys::past_row(part.0, last));
         let mut found = None;
         if let Some(from) = &last {
-            found = lookup.first_standing(part, from, &below, at)?;
+            found = lookup.first_live_key(part, from, &below, at)?;
         }
         if found.is_none() {
-            found = lookup.first_standing(part, &first, &below, at)?;
+            found = lookup.first_live_key(part, &first, &below, at)?;
         }
         if let Some(found) = &found {
             if self.last.len() >= REMOVAL_HINTS_MAX {
@@ -76,35 +75,35 @@ impl Removals {
         Ok(found)
     }
 
-    /// What readers see of a stream's part of the table is another copy from here on: nothing is owed to it.
-    pub(crate) fn forget_part<S: Store>(&mut self, store: &S, batch: &mut StoreBatch, part: TablePart) -> Result {
-        if !self.owes(part) {
+    /// Discards a table part's pending removals, because another copy replaces its rows.
+    pub(crate) fn discard_part<S: Store>(&mut self, store: &S, batch: &mut StoreBatch, part: TablePart) -> Result {
+        if !self.has_pending(part) {
             return Ok(());
         }
-        let (from, below) = keys::all_owed(part);
-        self.forget(store, batch, part, &from, &below)
+        let (from, below) = keys::pending_removal_bounds(part);
+        self.discard_range(store, batch, part, &from, &below)
     }
 
-    pub(crate) fn forget<S: Store>(
+    pub(crate) fn discard_range<S: Store>(
         &mut self,
         store: &S,
         batch: &mut StoreBatch,
-        of: TablePart,
+        part: TablePart,
         from: &[u8],
         below: &[u8],
     ) -> Result {
         for entry in store.scan(Space::Undecided, from, below) {
             batch.delete(Space::Undecided, entry?.0.as_ref().to_vec());
-            self.settled_one(of);
+            self.resolve_one(part);
         }
         Ok(())
     }
 
-    pub(crate) fn settled_one(&mut self, of: TablePart) {
-        if let Some(owed) = self.owed.get_mut(&of) {
-            *owed -= 1;
-            if *owed == 0 {
-                self.owed.remove(&of);
+    pub(crate) fn resolve_one(&mut self, part: TablePart) {
+        if let Some(count) = self.pending.get_mut(&part) {
+            *count -= 1;
+            if *count == 0 {
+                self.pending.remove(&part);
             }
         }
     }

@@ -1,5 +1,4 @@
-//! The newest versions of keys of the tables of one's own, as many as fit. A version that is here is read on the caller's own task;
-//! the store would be searched in each of its files, on another thread.
+//! A size-limited cache of the newest version of keys in local tables. A cached version is read on the caller's task, whereas a store lookup searches each of the store's files on another thread.
 
 use crate::planted::{Bug, planted};
 use crate::record::{HybridTime, TableId};
@@ -8,7 +7,7 @@ use quick_cache::Weighter;
 use quick_cache::unsync::{Cache, DefaultLifecycle};
 use rustc_hash::FxBuildHasher;
 
-/// What an entry takes of the memory beside its key and row.
+/// The memory that an entry uses in addition to its key and row.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 
 pub(crate) type RowKey = (TableId, ByteView);
@@ -31,21 +30,21 @@ impl Weighter<RowKey, RowVersion> for ByBytes {
 
 pub(crate) struct RowCache {
     rows: Cache<RowKey, RowVersion, ByBytes, FxBuildHasher>,
-    /// Steps that have written versions.
+    /// The number of steps that have written versions.
     steps: u64,
 }
 
 impl RowCache {
-    pub(crate) fn new(most_bytes: usize) -> Self {
-        let (entries, lifecycle) = (most_bytes / (2 * ENTRY_OVERHEAD_BYTES), DefaultLifecycle::default());
-        Self { rows: Cache::with(entries, most_bytes as u64, ByBytes, FxBuildHasher, lifecycle), steps: 0 }
+    pub(crate) fn new(capacity_bytes: usize) -> Self {
+        let (entries, lifecycle) = (capacity_bytes / (2 * ENTRY_OVERHEAD_BYTES), DefaultLifecycle::default());
+        Self { rows: Cache::with(entries, capacity_bytes as u64, ByBytes, FxBuildHasher, lifecycle), steps: 0 }
     }
 
     pub(crate) fn get(&self, table: TableId, key: &[u8]) -> Option<&RowVersion> {
         self.rows.get(&(table, key.into()))
     }
 
-    /// The store has these now; the tablet has not said yet that it has heard them.
+    /// Caches newly written versions. Called after the store has them, and before the tablet advances its received position.
     pub(crate) fn written(&mut self, versions: Vec<(RowKey, RowVersion)>) {
         self.steps += 1;
         for (key, version) in versions {
@@ -55,13 +54,13 @@ impl RowCache {
         }
     }
 
-    /// What a reader notes before it takes its view of the store, for [`Self::found`].
+    /// Returns the step count, which a reader saves before it takes its view of the store and passes to [`Self::insert_if_current`].
     pub(crate) fn steps(&self) -> u64 {
         self.steps
     }
 
-    /// This was a key's newest version in a reader's view.
-    pub(crate) fn found(&mut self, steps: u64, key: RowKey, version: RowVersion) {
+    /// Caches a key's newest version in a reader's view, unless a step has written versions since.
+    pub(crate) fn insert_if_current(&mut self, steps: u64, key: RowKey, version: RowVersion) {
         if steps == self.steps {
             self.rows.insert(key, version);
         }

@@ -1,13 +1,8 @@
-//! Provisional records of small branches stand together: one key for many.
+//! Storing the provisional records of many small branches under one key.
 //!
-//! Most transactions are small, and are decided a moment after they came. Under keys of their own, their records would cost
-//! the store a write, a look and a delete for each transaction and tablet, which is more than the versions cost that they
-//! become. So the records of small branches that begin in one batch are one value, a **run**. It goes with the last of its
-//! branches; until then a small key beside it says which of them are left, so that a crash brings none back. The newest runs
-//! are in memory, too, and are read from there.
+//! Most transactions are small, and are decided shortly after they arrive. With individual keys, their records would cost a write, a read and a delete per transaction and tablet, which is more than the resulting versions cost. So the records of the small branches that start in one batch are stored as one value, a **run**. A run is deleted with its last branch. Until then, a small companion key lists the remaining branches, so that a crash restores no decided one. The newest runs are also cached in memory.
 //!
-//! A branch that waits for long would keep the whole run on disk. When a run leaves memory and little of it is left, that
-//! gets keys of its own, and the run goes.
+//! A branch that waits for a long time would keep its entire run on disk. So when a run is evicted from memory with few branches remaining, they get individual keys and the run is deleted.
 
 use super::keyspace::{branch_of, scan};
 use crate::limits::{RUN_BYTES, RUN_RECORD_BYTES_MAX};
@@ -22,50 +17,50 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
-/// Runs that went and still wait for their turn to leave memory, before they are looked for.
+/// How many deleted runs may linger in the eviction queue before it is cleaned up.
 const IN_MEMORY_SLACK: usize = 64;
 
-/// A provisional record as it is stored.
+/// A provisional record in its stored form.
 pub(crate) enum StoredRecord<T> {
-    /// Under a key of its own.
-    Alone(T),
+    /// Stored under its own key.
+    Standalone(T),
     InRun(Bytes),
 }
 
 impl<T: AsRef<[u8]>> StoredRecord<T> {
     pub(crate) fn read(&self) -> Result<ProvisionalRecord<'_>> {
         match self {
-            Self::Alone(value) => decode("a provisional record", value.as_ref()),
-            Self::InRun(bytes) => ProvisionalRecord::in_run(bytes),
+            Self::Standalone(value) => decode("a provisional record", value.as_ref()),
+            Self::InRun(bytes) => ProvisionalRecord::decode_from_run(bytes),
         }
     }
 
     pub(crate) fn len(&self) -> usize {
         match self {
-            Self::Alone(value) => value.as_ref().len(),
+            Self::Standalone(value) => value.as_ref().len(),
             Self::InRun(bytes) => bytes.len(),
         }
     }
 }
 
-/// Which branches of a run are left, a bit each.
+/// The branches that remain in a run, one bit each.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct RemainingBranches(Vec<u8>);
 
 impl RemainingBranches {
     fn all(branches: usize) -> Self {
         let mut bits = Self(vec![0; branches.div_ceil(8)]);
-        (0..branches).for_each(|place| bits.0[place / 8] |= 1 << (place % 8));
+        (0..branches).for_each(|index| bits.0[index / 8] |= 1 << (index % 8));
         bits
     }
 
-    fn has(&self, place: usize) -> bool {
-        self.0.get(place / 8).is_some_and(|bits| bits & 1 << (place % 8) != 0)
+    fn has(&self, index: usize) -> bool {
+        self.0.get(index / 8).is_some_and(|bits| bits & 1 << (index % 8) != 0)
     }
 
-    fn remove(&mut self, place: usize) {
-        if let Some(bits) = self.0.get_mut(place / 8) {
-            *bits &= !(1 << (place % 8));
+    fn remove(&mut self, index: usize) {
+        if let Some(bits) = self.0.get_mut(index / 8) {
+            *bits &= !(1 << (index % 8));
         }
     }
 
@@ -74,86 +69,85 @@ impl RemainingBranches {
     }
 }
 
-/// One run, as it is known in memory.
+/// The in-memory state of one run.
 #[derive(Clone, Debug)]
 pub(crate) struct Run {
-    /// Where each branch opened and where its record ends, both rising.
+    /// For each branch, the position at which it opened and the end offset of its record. Both are ascending.
     branches: Vec<(OpId, u32)>,
-    left: RemainingBranches,
-    /// The records, while they are in memory.
+    remaining: RemainingBranches,
+    /// The records, while they are cached in memory.
     records: Option<Bytes>,
 }
 
 impl Run {
-    fn place(&self, opened: OpId) -> Option<usize> {
+    fn index_of(&self, opened: OpId) -> Option<usize> {
         self.branches.binary_search_by_key(&opened, |(opened, _)| *opened).ok()
     }
 
-    fn record(&self, place: usize) -> Range<usize> {
-        let end = |place: usize| self.branches.get(place).map_or(0, |(_, end)| *end as usize);
-        place.checked_sub(1).map_or(0, end)..end(place)
+    fn record(&self, index: usize) -> Range<usize> {
+        let end = |index: usize| self.branches.get(index).map_or(0, |(_, end)| *end as usize);
+        index.checked_sub(1).map_or(0, end)..end(index)
     }
 
     fn bytes(&self) -> usize {
         self.branches.last().map_or(0, |(_, end)| *end as usize)
     }
 
-    fn left(&self) -> impl Iterator<Item = (OpId, Range<usize>)> {
+    fn remaining(&self) -> impl Iterator<Item = (OpId, Range<usize>)> {
         let opened = self.branches.iter().map(|(opened, _)| *opened).enumerate();
-        opened.filter(|(place, _)| self.left.has(*place)).map(|(place, opened)| (opened, self.record(place)))
+        opened.filter(|(index, _)| self.remaining.has(*index)).map(|(place, opened)| (opened, self.record(place)))
     }
 }
 
-/// The runs of a tablet, each under its last branch: those of one stream do not overlap, so the first one at or above a branch
-/// is the only one that may have it.
+/// A tablet's runs, each keyed by its last branch. The runs of one stream do not overlap, so only the first run at or after a branch can contain it.
 #[derive(Default, Debug)]
 pub(crate) struct Runs {
     runs: BTreeMap<BranchId, Run>,
-    /// Branches that have more records than one.
+    /// Branches with more than one record.
     continued: BTreeSet<BranchId>,
-    /// Those in memory, the oldest first.
+    /// The runs cached in memory, oldest first.
     in_memory: VecDeque<BranchId>,
     bytes_in_memory: usize,
 }
 
 impl Runs {
-    /// Where a branch's record is. One that has gone may come again, with other writes, and has a key of its own then.
+    /// Locates a branch's record. A branch that was removed may reappear with other writes, and then has its own key.
     fn find(&self, branch: BranchId) -> Option<(BranchId, &Run, usize)> {
         let (&id, run) = self.runs.range(branch..).next().filter(|(id, _)| id.stream == branch.stream)?;
-        let place = run.place(branch.opened).filter(|place| run.left.has(*place))?;
-        Some((id, run, place))
+        let index = run.index_of(branch.opened).filter(|place| run.remaining.has(*place))?;
+        Some((id, run, index))
     }
 
-    /// Whether a branch's first record stands in a run.
+    /// Whether a branch's first record is in a run.
     pub(crate) fn has(&self, branch: BranchId) -> bool {
         self.find(branch).is_some()
     }
 
-    /// Whether a run that begins with this branch would overlap no other.
-    pub(crate) fn are_below(&self, branch: BranchId) -> bool {
+    /// Whether a run that starts with this branch would overlap no other run.
+    pub(crate) fn can_start_at(&self, branch: BranchId) -> bool {
         self.runs.range(branch..).next().is_none_or(|(id, _)| id.stream != branch.stream)
     }
 
-    /// Whether a branch has more records than one.
+    /// Whether a branch has more than one record.
     pub(crate) fn is_continued(&self, branch: BranchId) -> bool {
         self.continued.contains(&branch)
     }
 
-    /// A branch has more records than one.
-    pub(crate) fn continues(&mut self, branch: BranchId) {
+    /// Records that a branch has more than one record.
+    pub(crate) fn mark_continued(&mut self, branch: BranchId) {
         self.continued.insert(branch);
     }
 
-    fn keep_in_memory(&mut self, id: BranchId, records: Bytes, most: usize) {
+    fn keep_in_memory(&mut self, id: BranchId, records: Bytes, max_bytes: usize) {
         let Some(run) = self.runs.get_mut(&id).filter(|run| run.records.is_none()) else { return };
         self.bytes_in_memory += records.len();
         run.records = Some(records);
         self.in_memory.push_back(id);
-        // Who reads all of them, as a restart may, does not keep them all.
-        while self.bytes_in_memory > 2 * most && self.evict_oldest().is_some() {}
+        // Limit the cache even if all runs are read, as may happen after a restart.
+        while self.bytes_in_memory > 2 * max_bytes && self.evict_oldest().is_some() {}
     }
 
-    /// The oldest one in memory leaves it.
+    /// Evicts the oldest cached run, and returns its records.
     fn evict_oldest(&mut self) -> Option<(BranchId, Bytes)> {
         while let Some(id) = self.in_memory.pop_front() {
             if let Some(records) = self.runs.get_mut(&id).and_then(|run| run.records.take()) {
@@ -170,10 +164,10 @@ impl Runs {
         }
     }
 
-    /// Reads back what is on disk, and hands each branch's first record to `with`, where it stands in a run.
+    /// Recovers the runs from disk, and calls `visit` for each remaining branch's record in them.
     pub(crate) fn recover<S: Store>(
         store: &S,
-        with: &mut dyn FnMut(BranchId, &ProvisionalRecord<'_>, usize) -> Result,
+        visit: &mut dyn FnMut(BranchId, &ProvisionalRecord<'_>, usize) -> Result,
     ) -> Result<Self> {
         let mut runs = Self::default();
         let damaged = || TabletError::Poisoned("a run of provisional records is damaged".into());
@@ -181,38 +175,36 @@ impl Runs {
             let (key, value) = entry?;
             let id = branch_of(key.as_ref()).ok_or_else(damaged)?;
             let StoredRun { branches, records } = decode("a run of provisional records", value.as_ref())?;
-            let left = match store.get(Space::Undecided, &keys::run_left(id))? {
-                Some(left) => RemainingBranches(decode("what is left of a run", left.as_ref())?),
+            let remaining = match store.get(Space::Undecided, &keys::run_remaining(id))? {
+                Some(stored) => RemainingBranches(decode("what is left of a run", stored.as_ref())?),
                 None => RemainingBranches::all(branches.len()),
             };
-            let run = Run { branches, left, records: None };
-            for (opened, record) in run.left() {
+            let run = Run { branches, remaining, records: None };
+            for (opened, record) in run.remaining() {
                 let bytes = records.0.get(record).ok_or_else(damaged)?;
-                with(BranchId { opened, ..id }, &ProvisionalRecord::in_run(bytes)?, bytes.len())?;
+                visit(BranchId { opened, ..id }, &ProvisionalRecord::decode_from_run(bytes)?, bytes.len())?;
             }
             runs.runs.insert(id, run);
         }
         Ok(runs)
     }
 
-    /// The oldest ones leave memory while there are more bytes than these. Those of which little is left are dissolved:
-    /// tell [`Runs::written`] once that is stored.
-    pub(crate) fn make_room(&mut self, most: usize, changes: &mut StoreBatch) -> Result<Vec<BranchId>> {
+    /// Evicts the oldest runs until at most `max_bytes` are cached. Runs with little remaining data are dissolved and returned: pass them to [`Runs::written`] once `changes` is stored.
+    pub(crate) fn evict(&mut self, max_bytes: usize, changes: &mut StoreBatch) -> Result<Vec<BranchId>> {
         let mut dissolved = Vec::new();
-        while self.bytes_in_memory > most
+        while self.bytes_in_memory > max_bytes
             && let Some((id, records)) = self.evict_oldest()
         {
             let Some(run) = self.runs.get(&id) else { continue };
-            let left: usize = run.left().map(|(_, record)| record.len()).sum();
-            if 4 * left >= run.bytes() {
+            let remaining_bytes: usize = run.remaining().map(|(_, record)| record.len()).sum();
+            if 4 * remaining_bytes >= run.bytes() {
                 continue;
             }
-            // The single keys are written first, because they are the lower ones: a reader may see a part of the batch, and looks
-            // for them where the run is gone.
-            for (opened, record) in run.left() {
-                let record = ProvisionalRecord::in_run(records.get(record).unwrap_or_default())?;
-                let alone = keys::provisional(BranchId { opened, ..id }, 0);
-                changes.put(Space::Undecided, alone, encode(&record)?);
+            // The individual keys are written first, because they sort first. A reader may see part of the batch, and looks for them if the run is missing.
+            for (opened, record) in run.remaining() {
+                let record = ProvisionalRecord::decode_from_run(records.get(record).unwrap_or_default())?;
+                let standalone_key = keys::provisional(BranchId { opened, ..id }, 0);
+                changes.put(Space::Undecided, standalone_key, encode(&record)?);
             }
             delete_run(changes, id);
             dissolved.push(id);
@@ -220,9 +212,9 @@ impl Runs {
         Ok(dissolved)
     }
 
-    /// A batch is stored, with these new runs and without the dissolved ones.
+    /// Updates the state after a batch that added and dissolved these runs has been stored.
     pub(crate) fn written(&mut self, new: Vec<(BranchId, Run)>, dissolved: Vec<BranchId>) {
-        // A reader may have brought one back into memory.
+        // A reader may have cached a dissolved run again.
         dissolved.into_iter().for_each(|id| self.remove(id));
         for (id, run) in new {
             self.bytes_in_memory += run.bytes();
@@ -231,46 +223,46 @@ impl Runs {
         }
     }
 
-    /// These branches are about to go: what that leaves of their runs, for [`Runs::shrink`].
-    pub(crate) fn leave(
+    /// Adds the removal of these branches to the batch. Returns what remains of their runs, for [`Runs::finish_removal`].
+    pub(crate) fn prepare_removal(
         &self,
-        gone: &[BranchId],
+        removed: &[BranchId],
         batch: &mut StoreBatch,
     ) -> Result<BTreeMap<BranchId, RemainingBranches>> {
         let mut touched = BTreeMap::new();
-        for (id, run, place) in gone.iter().filter_map(|branch| self.find(*branch)) {
-            touched.entry(id).or_insert_with(|| run.left.clone()).remove(place);
+        for (id, run, index) in removed.iter().filter_map(|branch| self.find(*branch)) {
+            touched.entry(id).or_insert_with(|| run.remaining.clone()).remove(index);
         }
-        for (id, left) in &touched {
-            if left.is_empty() {
+        for (id, remaining) in &touched {
+            if remaining.is_empty() {
                 delete_run(batch, *id);
             } else if !planted(Bug::DecidedComesBack) {
-                batch.put(Space::Undecided, keys::run_left(*id), encode(&left.0)?);
+                batch.put(Space::Undecided, keys::run_remaining(*id), encode(&remaining.0)?);
             }
         }
         Ok(touched)
     }
 
-    /// They are gone, and that is what is left.
-    pub(crate) fn shrink(&mut self, touched: BTreeMap<BranchId, RemainingBranches>, gone: &[BranchId]) {
-        for branch in gone {
+    /// Updates the state after the removal of these branches has been stored.
+    pub(crate) fn finish_removal(&mut self, touched: BTreeMap<BranchId, RemainingBranches>, removed: &[BranchId]) {
+        for branch in removed {
             self.continued.remove(branch);
         }
-        for (id, left) in touched {
-            if left.is_empty() {
+        for (id, remaining) in touched {
+            if remaining.is_empty() {
                 self.remove(id);
             } else if let Some(run) = self.runs.get_mut(&id) {
-                run.left = left;
+                run.remaining = remaining;
             }
         }
-        // Those that went before their turn to leave memory.
+        // Clear the eviction queue of runs that were deleted before they were evicted.
         if self.in_memory.len() > 2 * self.runs.len() + IN_MEMORY_SLACK {
             self.in_memory.retain(|id| self.runs.contains_key(id));
         }
     }
 }
 
-/// The records of one batch that will stand in runs.
+/// Collects the records of one batch that will be stored in runs.
 #[derive(Default)]
 pub(crate) struct RunBuilder {
     branches: Vec<(OpId, Range<usize>)>,
@@ -282,23 +274,23 @@ impl RunBuilder {
         self.branches.is_empty()
     }
 
-    /// Takes the record of a branch that begins in the batch, if it is small; its bytes then.
-    pub(crate) fn take(&mut self, opened: OpId, record: &ProvisionalRecord<'_>) -> Result<Option<u64>> {
-        let (ProvisionalRecord::Writes(writes) | ProvisionalRecord::Numbered(_, writes)) = record else {
+    /// Adds the record of a branch that starts in this batch, if it is small. Returns its size if it was added.
+    pub(crate) fn try_add(&mut self, opened: OpId, record: &ProvisionalRecord<'_>) -> Result<Option<u64>> {
+        let (ProvisionalRecord::Writes(writes) | ProvisionalRecord::WithXid(_, writes)) = record else {
             return Ok(None);
         };
         if writes.iter().map(StoredWrite::bytes).sum::<usize>() > RUN_RECORD_BYTES_MAX {
             return Ok(None);
         }
         let begin = self.records.len();
-        record.into_run(&mut self.records)?;
+        record.append_to_run(&mut self.records)?;
         self.branches.push((opened, begin..self.records.len()));
         Ok(Some((self.records.len() - begin) as u64))
     }
 
-    /// Writes them as runs; tell [`Runs::written`] once they are stored.
+    /// Adds the runs to `changes`. Pass the result to [`Runs::written`] once they are stored.
     pub(crate) fn write(mut self, stream: SourceTabletId, changes: &mut StoreBatch) -> Result<Vec<(BranchId, Run)>> {
-        // They come in the order in which their transactions ended.
+        // The branches were added in the order in which their transactions ended.
         self.branches.sort_unstable_by_key(|(opened, _)| *opened);
         let (mut runs, last) = (Vec::new(), self.branches.last().map(|(opened, _)| *opened));
         let (mut branches, mut records) = (Vec::new(), Vec::new());
@@ -313,23 +305,23 @@ impl RunBuilder {
             changes.put(Space::Undecided, keys::run(id), encode(&stored)?);
             let StoredRun { mut branches, .. } = stored;
             branches.shrink_to_fit();
-            let left = RemainingBranches::all(branches.len());
-            runs.push((id, Run { branches, left, records: Some(std::mem::take(&mut records).into()) }));
+            let remaining = RemainingBranches::all(branches.len());
+            runs.push((id, Run { branches, remaining, records: Some(std::mem::take(&mut records).into()) }));
         }
         Ok(runs)
     }
 }
 
-/// A branch's first record, if it stands in a run. The lock is not held while the store is read.
+/// Returns a branch's first record, if it is in a run. The lock is not held while the store is read.
 pub(crate) fn record_in_run<S: Store>(runs: &Mutex<Runs>, store: &S, branch: BranchId) -> Result<Option<Bytes>> {
     let (id, record) = match runs.lock().find(branch) {
-        Some((id, run, place)) => match &run.records {
-            Some(records) => return Ok(Some(records.slice(run.record(place)))),
-            None => (id, run.record(place)),
+        Some((id, run, index)) => match &run.records {
+            Some(records) => return Ok(Some(records.slice(run.record(index)))),
+            None => (id, run.record(index)),
         },
         None => return Ok(None),
     };
-    // Where it has gone since, the record has a key of its own.
+    // If the run has been dissolved meanwhile, the record has its own key.
     let Some(value) = store.get(Space::Undecided, &keys::run(id))? else { return Ok(None) };
     let stored: StoredRun<'_> = decode("a run of provisional records", value.as_ref())?;
     let records = Bytes::copy_from_slice(stored.records.0);
@@ -340,13 +332,13 @@ pub(crate) fn record_in_run<S: Store>(runs: &Mutex<Runs>, store: &S, branch: Bra
     Ok(Some(records.slice(record)))
 }
 
-pub(crate) fn missing() -> TabletError {
+pub(crate) fn missing_record() -> TabletError {
     TabletError::Poisoned("a provisional record is gone".into())
 }
 
 fn delete_run(batch: &mut StoreBatch, id: BranchId) {
     batch.delete(Space::Undecided, keys::run(id));
-    batch.delete(Space::Undecided, keys::run_left(id));
+    batch.delete(Space::Undecided, keys::run_remaining(id));
 }
 
 #[cfg(test)]
@@ -366,28 +358,28 @@ mod tests {
         BranchId { stream: S1, opened: OpId::new(term, index) }
     }
 
-    /// A batch of branches that put one row each.
+    /// Returns a batch of branches that each put one row.
     fn branches(term: u64, count: u64) -> ProvisionalBatch {
         let branch = |index: u64| {
             let name = format!("{term}-{index}");
             let (key, cells) = (Key::from_columns([name.as_bytes()]), vec![Cell::Text(name.into()), Cell::Null]);
             let op = WriteOp::Put { row: Row { schema_version: 1, cells }, fill_from: None, is_insert: false };
             let writes = vec![Write { at: OpId::new(term, index), table: TABLE, key, op }];
-            BranchWrites { branch: opened(term, index), number: 0, writes, adopt: None }
+            BranchWrites { branch: opened(term, index), xid: 0, writes, adopt: None }
         };
-        // Not in order: it is found all the same.
+        // The branches are deliberately out of order, and must still be found.
         let branches = (1..=count).rev().map(branch).collect();
         ProvisionalBatch { branches, schemas: vec![schema()], ..batch(S1, term, Vec::new(), None) }
     }
 
-    /// A tablet that holds the first batch, and its disk.
+    /// Starts a tablet on the store and announces its owner.
     async fn announced(store: &MemoryStore) -> Engine<MemoryStore> {
         let tablet = running(store.clone());
         tablet.announce("log", ReplicaTabletId(1), Epoch(1)).await.unwrap();
         tablet
     }
 
-    async fn holding(count: u64) -> (MemoryStore, Engine<MemoryStore>) {
+    async fn with_branches(count: u64) -> (MemoryStore, Engine<MemoryStore>) {
         let store = MemoryStore::default();
         let tablet = announced(&store).await;
         tablet.write_provisional(branches(1, count)).await.unwrap();
@@ -425,13 +417,13 @@ mod tests {
     }
 
     fn keys_of(store: &MemoryStore, kind: KeyKind) -> usize {
-        let (from, below) = kind.all();
+        let (from, below) = kind.bounds();
         store.scan(Space::Undecided, &from, &below).count()
     }
 
     #[tokio::test]
-    async fn a_restart_brings_back_what_is_left_of_a_run_and_no_more() {
-        let (store, tablet) = holding(9).await;
+    async fn a_restart_recovers_only_the_remaining_branches_of_a_run() {
+        let (store, tablet) = with_branches(9).await;
         assert_eq!((keys_of(&store, KeyKind::Run), keys_of(&store, KeyKind::Provisional)), (1, 0));
         commit(&tablet, 1, opened(1, 3)).await;
         commit(&tablet, 2, opened(1, 9)).await;
@@ -441,12 +433,12 @@ mod tests {
             commit(&tablet, position, opened(1, index)).await;
             assert_eq!(rows(&tablet, position).await as u64, position);
         }
-        assert_eq!((keys_of(&store, KeyKind::Run), keys_of(&store, KeyKind::RunLeft)), (0, 0));
+        assert_eq!((keys_of(&store, KeyKind::Run), keys_of(&store, KeyKind::RunRemaining)), (0, 0));
     }
 
     #[tokio::test]
-    async fn what_was_thrown_away_may_come_again() {
-        let (store, tablet) = holding(3).await;
+    async fn a_discarded_branch_may_reappear() {
+        let (store, tablet) = with_branches(3).await;
         let branch = opened(1, 2);
         decide(&tablet, 1, Work::Discard { branches: vec![branch] }).await;
         let mut again = branches(2, 1);
@@ -459,8 +451,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_waits_for_long_keeps_no_run_on_disk() {
-        let (store, tablet) = holding(9).await;
+    async fn a_long_waiting_branch_does_not_keep_its_run_on_disk() {
+        let (store, tablet) = with_branches(9).await;
         for index in 1..9 {
             commit(&tablet, index, opened(1, index)).await;
         }

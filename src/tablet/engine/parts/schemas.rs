@@ -1,4 +1,4 @@
-//! The shapes of tables that were learned here.
+//! The table schemas that the tablet has received.
 
 use super::keyspace::{put_one, scan};
 use crate::planted::{Bug, planted};
@@ -22,8 +22,8 @@ impl Schemas {
         Ok(Self(schemas))
     }
 
-    /// Keeps those that are new here.
-    pub(crate) fn learn<S: Store>(&mut self, store: &S, schemas: &[TableSchema]) -> Result {
+    /// Stores the schemas that are new or have changed.
+    pub(crate) fn register<S: Store>(&mut self, store: &S, schemas: &[TableSchema]) -> Result {
         for schema in schemas {
             let id = (schema.table, schema.version);
             if self.0.get(&id) != Some(schema) {
@@ -34,7 +34,7 @@ impl Schemas {
         Ok(())
     }
 
-    pub(crate) fn forget(&mut self, batch: &mut StoreBatch, table: TableId) {
+    pub(crate) fn remove(&mut self, batch: &mut StoreBatch, table: TableId) {
         let versions = self.0.extract_if((table, 0)..=(table, u32::MAX), |_, _| true);
         versions.for_each(|((_, version), _)| batch.delete(Space::Undecided, keys::schema(table, version)));
     }
@@ -43,7 +43,7 @@ impl Schemas {
         self.0.values()
     }
 
-    /// The shape of a version; without one, the newest.
+    /// Returns the schema with this version, or the newest one if `version` is `None`.
     pub(crate) fn get(&self, table: TableId, version: Option<u32>) -> Option<&TableSchema> {
         match version {
             Some(version) => self.0.get(&(table, version)),
@@ -51,37 +51,37 @@ impl Schemas {
         }
     }
 
-    /// A table's name, for people.
+    /// Returns a table's human-readable name.
     pub(crate) fn name(&self, table: TableId) -> String {
         self.get(table, None).map_or_else(|| table.to_string(), |schema| schema.name.clone())
     }
 
-    /// Fills unchanged cells from an earlier row, by the names of columns. What is unchanged there stays so.
-    pub(crate) fn fill_cells(&self, table: TableId, row: &mut Row, base: &Row, lacking: MissingColumn) -> Result {
+    /// Fills unchanged cells from an earlier row, matching columns by name. Cells that are unchanged in that row too stay unchanged.
+    pub(crate) fn fill_cells(&self, table: TableId, row: &mut Row, base: &Row, on_missing: MissingColumn) -> Result {
         let columns = |version: u32| self.get(table, Some(version)).map(|schema| &schema.columns);
         let (new, old) = (columns(row.schema_version), columns(base.schema_version));
-        let same_shape = row.schema_version == base.schema_version;
-        for (place, cell) in row.cells.iter_mut().enumerate() {
+        let same_schema = row.schema_version == base.schema_version;
+        for (index, cell) in row.cells.iter_mut().enumerate() {
             if *cell != Cell::Unchanged {
                 continue;
             }
-            let from = if same_shape {
-                Some(place)
+            let from = if same_schema {
+                Some(index)
             } else {
-                new.and_then(|new| new.get(place))
+                new.and_then(|new| new.get(index))
                     .zip(old)
                     .and_then(|(column, old)| old.iter().position(|other| other.name == column.name))
             };
             let found = from.and_then(|from| base.cells.get(from));
-            let in_its_place = || new.zip(old).filter(|(new, old)| is_renamed(new, old, place)).map(|_| place);
+            let renamed_index = || new.zip(old).filter(|(new, old)| is_renamed(new, old, index)).map(|_| index);
             let found = match found {
                 Some(found) => found,
-                None if lacking == MissingColumn::Copied => {
-                    in_its_place().and_then(|place| base.cells.get(place)).unwrap_or(&Cell::Null)
+                None if on_missing == MissingColumn::AwaitCopy => {
+                    renamed_index().and_then(|index| base.cells.get(index)).unwrap_or(&Cell::Null)
                 }
                 None => {
                     return Err(TabletError::Refused(format!(
-                        "column {place} of a row of table {table} is unchanged since schema version {}, which has no such \
+                        "column {index} of a row of table {table} is unchanged since schema version {}, which has no such \
                          column here",
                         base.schema_version
                     ).into()));
@@ -93,18 +93,17 @@ impl Schemas {
     }
 }
 
-/// Whether the column in this place has another name than before, as far as names and types tell.
-fn is_renamed(new: &[Column], old: &[Column], place: usize) -> bool {
+/// Whether the column at this index was renamed, judging by names and types.
+fn is_renamed(new: &[Column], old: &[Column], index: usize) -> bool {
     let stays = |old: &Column| new.iter().any(|column| column.name == old.name);
-    old.get(place).zip(new.get(place)).is_some_and(|(old, new)| old.type_name == new.type_name && !stays(old))
+    old.get(index).zip(new.get(index)).is_some_and(|(old, new)| old.type_name == new.type_name && !stays(old))
 }
 
-/// What becomes of an unchanged cell whose column the earlier row does not have.
+/// How to handle an unchanged cell whose column the earlier row lacks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum MissingColumn {
-    /// It cannot be filled.
-    Refused,
-    /// The column was renamed, or added with values in the rows that stood: the next copy of the table says what it holds. Until then
-    /// it has what stood in its place, or is NULL.
-    Copied,
+    /// Fail, because the cell cannot be filled.
+    Reject,
+    /// The column was renamed, or added with values for the existing rows, and the table's next copy will supply its value. Until then, use the value at the same index if the column was renamed, and NULL otherwise.
+    AwaitCopy,
 }

@@ -1,14 +1,14 @@
-//! The part of a tablet that readers use beside its worker.
+//! The tablet state that readers use concurrently with the write worker.
 
 use super::chunks::each_in_chunk;
-use super::copies::part_of;
+use super::copies::parse_part;
 use super::histories::Histories;
 use super::keyspace::{damaged, scan};
-use super::local_read::LocalKept;
+use super::local_read::LocalReadLimits;
 use super::row_cache::RowCache;
-use super::runs::{Runs, StoredRecord, missing, record_in_run};
+use super::runs::{Runs, StoredRecord, missing_record, record_in_run};
 use super::wal::WalEnds;
-use super::watched::Watched;
+use super::watched::WatchedStore;
 use crate::coordinator::ReadPoint;
 use crate::mvcc::{SwitchAt, Truncation, Truncations};
 use crate::record::{BranchId, HybridTime, LogPosition, ReplicaTabletId};
@@ -20,23 +20,23 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
 
-/// What readers share with the worker.
+/// The state that readers share with the write worker.
 pub(crate) struct Shared<S> {
-    pub(crate) store: Watched<S>,
+    pub(crate) store: WatchedStore<S>,
     pub(crate) rows: Mutex<RowCache>,
-    /// The tablet has heard the log up to here. Set by the worker, waited for by readers.
-    pub(crate) heard: watch::Sender<LogPosition>,
-    /// How far the tablet's own WAL is.
+    /// How far the tablet has received the transaction log. The worker sets it, and readers wait for it.
+    pub(crate) received: watch::Sender<LogPosition>,
+    /// How far the tablet's WAL is written and durable.
     pub(crate) wal: watch::Sender<WalEnds>,
     pub(crate) histories: Histories,
-    /// The tablet's number, once it is bound to a log.
-    pub(crate) number: OnceLock<ReplicaTabletId>,
-    /// Set by the worker *before* `heard` passes a truncation's position.
+    /// The tablet's ID, once it is bound to a transaction log.
+    pub(crate) id: OnceLock<ReplicaTabletId>,
+    /// The worker updates this *before* `received` passes a truncation's position.
     truncations: RwLock<Arc<Truncations>>,
-    /// The oldest read point that is kept apart. Raised by the worker *before* it drops what lies below.
-    kept: RwLock<ReadPoint>,
-    pub(crate) local_kept: RwLock<LocalKept>,
-    /// Changed by the worker alone, but for what is in memory of them.
+    /// The oldest retained read point. The worker advances it *before* it deletes older versions.
+    horizon: RwLock<ReadPoint>,
+    pub(crate) local_limits: RwLock<LocalReadLimits>,
+    /// Only the worker changes the runs, but readers may cache their records.
     runs: Mutex<Runs>,
 }
 
@@ -49,27 +49,27 @@ impl<S> Shared<S> {
         self.runs.lock()
     }
 
-    /// The oldest read point that may be asked for now.
-    pub(crate) fn kept(&self) -> ReadPoint {
-        *self.kept.read()
+    /// Returns the oldest read point that is currently available.
+    pub(crate) fn horizon(&self) -> ReadPoint {
+        *self.horizon.read()
     }
 
-    pub(crate) fn keep_from(&self, point: ReadPoint) {
-        *self.kept.write() = point;
+    pub(crate) fn set_horizon(&self, point: ReadPoint) {
+        *self.horizon.write() = point;
     }
 
-    /// Changes what readers know of truncations and copies.
+    /// Updates the truncations and switches that readers see.
     pub(crate) fn change_truncations<T>(&self, change: impl FnOnce(&mut Truncations) -> T) -> T {
         let mut truncations = self.truncations.write();
         change(Arc::make_mut(&mut truncations))
     }
 
-    /// Whether there are rows, or were, that were copied.
+    /// Whether the tablet has, or ever had, copied rows.
     pub(crate) fn has_copies(&self) -> bool {
         self.truncations().switches().next().is_some()
     }
 
-    /// When rows came or went last that the tablet's own WAL does not carry.
+    /// Returns the last time at which rows appeared or disappeared without records in the tablet's WAL.
     pub(crate) fn last_switch(&self) -> HybridTime {
         self.truncations().switches().map(|(.., switch)| switch.time).max().unwrap_or_default()
     }
@@ -77,62 +77,62 @@ impl<S> Shared<S> {
 
 impl<S: Store> Shared<S> {
     pub(crate) fn recover(
-        store: &Watched<S>,
+        store: &WatchedStore<S>,
         rows: RowCache,
-        heard: LogPosition,
+        received: LogPosition,
         wal: watch::Sender<WalEnds>,
         histories: Histories,
         runs: Runs,
     ) -> Result<Self> {
-        let kept = store.get(KeyKind::Horizon.space(), &KeyKind::Horizon.only())?;
-        let kept = kept.map(|value| decode("the horizon", value.as_ref())).transpose()?;
-        let (position, time) = kept.unwrap_or((LogPosition(0), HybridTime::MIN));
+        let horizon = store.get(KeyKind::Horizon.space(), &KeyKind::Horizon.single_key())?;
+        let horizon = horizon.map(|value| decode("the horizon", value.as_ref())).transpose()?;
+        let (position, time) = horizon.unwrap_or((LogPosition(0), HybridTime::MIN));
         Ok(Self {
             store: store.clone(),
             rows: Mutex::new(rows),
-            heard: watch::Sender::new(heard),
+            received: watch::Sender::new(received),
             wal,
             histories,
-            number: OnceLock::new(),
+            id: OnceLock::new(),
             truncations: RwLock::new(Arc::new(recover_truncations(store)?)),
-            kept: RwLock::new(ReadPoint { position, time }),
-            local_kept: RwLock::default(),
+            horizon: RwLock::new(ReadPoint { position, time }),
+            local_limits: RwLock::default(),
             runs: Mutex::new(runs),
         })
     }
 
-    /// A branch's provisional record of a number; `None` where there is none.
+    /// Returns a branch's provisional record with this number, if there is one.
     pub(crate) fn record(&self, branch: BranchId, number: u32) -> Result<Option<StoredRecord<S::Slice>>> {
         if number == 0
             && let Some(record) = record_in_run(&self.runs, &self.store, branch)?
         {
             return Ok(Some(StoredRecord::InRun(record)));
         }
-        Ok(self.store.get(Space::Undecided, &keys::provisional(branch, number))?.map(StoredRecord::Alone))
+        Ok(self.store.get(Space::Undecided, &keys::provisional(branch, number))?.map(StoredRecord::Standalone))
     }
 
-    /// As [`Shared::record`], for whoever does not know how many records a branch has.
-    pub(crate) fn record_after(&self, branch: BranchId, number: u32) -> Result<Option<StoredRecord<S::Slice>>> {
+    /// Like [`Shared::record`], for callers that do not know how many records the branch has.
+    pub(crate) fn probe_record(&self, branch: BranchId, number: u32) -> Result<Option<StoredRecord<S::Slice>>> {
         if number > 0 && !self.runs().is_continued(branch) { Ok(None) } else { self.record(branch, number) }
     }
 
-    /// Hands every write of a branch to `with`, in order.
+    /// Calls `visit` for every write of a branch, in order.
     pub(crate) fn each_write(
         &self,
         id: BranchId,
         records: u32,
-        with: &mut dyn FnMut(&StoredWrite<'_>) -> Result,
+        visit: &mut dyn FnMut(&StoredWrite<'_>) -> Result,
     ) -> Result {
         for number in 0..records {
             let record = self.record(id, number)?;
-            let record = record.ok_or_else(missing)?;
+            let record = record.ok_or_else(missing_record)?;
             match record.read()? {
-                ProvisionalRecord::Writes(writes) | ProvisionalRecord::Numbered(_, writes) => {
-                    writes.iter().try_for_each(&mut *with)?;
+                ProvisionalRecord::Writes(writes) | ProvisionalRecord::WithXid(_, writes) => {
+                    writes.iter().try_for_each(&mut *visit)?;
                 }
                 ProvisionalRecord::Adopted { connection, xid, chunks } => {
                     for chunk in chunks {
-                        each_in_chunk(&self.store, (id.stream, connection, xid), chunk, with)?;
+                        each_in_chunk(&self.store, (id.stream, connection, xid), chunk, visit)?;
                     }
                 }
             }
@@ -141,30 +141,30 @@ impl<S: Store> Shared<S> {
     }
 }
 
-/// What readers are to know of truncations, and of what copies took the place of.
+/// Recovers the truncations, switches and copy snapshots that readers need.
 fn recover_truncations<S: Store>(store: &S) -> Result<Truncations> {
     let mut truncations = Truncations::default();
     for entry in scan(store, KeyKind::Truncation) {
         let (key, value) = entry?;
-        let ((table, stream), mut rest) = part_of(key.as_ref())?;
+        let ((table, stream), mut rest) = parse_part(key.as_ref())?;
         let (time, position) = rest.u64().zip(rest.u64()).ok_or_else(|| damaged("truncation"))?;
         let (time, position) = (HybridTime::from_u64(time), LogPosition(position));
-        // Most have none.
-        let number = if value.as_ref().is_empty() { 0 } else { decode("a truncation's number", value.as_ref())? };
-        truncations.insert(table, stream, Truncation { time, position, number });
+        // Most truncations have no XID.
+        let xid = if value.as_ref().is_empty() { 0 } else { decode("a truncation's number", value.as_ref())? };
+        truncations.insert(table, stream, Truncation { time, position, xid });
     }
     for entry in scan(store, KeyKind::TableSwitch) {
         let (key, value) = entry?;
-        let ((table, stream), mut rest) = part_of(key.as_ref())?;
+        let ((table, stream), mut rest) = parse_part(key.as_ref())?;
         let position = LogPosition(rest.u64().ok_or_else(|| damaged("turn"))?);
         let StoredSwitch { time, base } = decode("a switch", value.as_ref())?;
         truncations.switch(table, stream, SwitchAt { position, time, base });
     }
-    for entry in scan(store, KeyKind::Seen) {
+    for entry in scan(store, KeyKind::CopySnapshot) {
         let (key, value) = entry?;
-        let ((table, stream), mut rest) = part_of(key.as_ref())?;
+        let ((table, stream), mut rest) = parse_part(key.as_ref())?;
         let base = HybridTime::from_u64(rest.u64().ok_or_else(|| damaged("snapshot"))?);
-        truncations.sees(table, stream, base, Arc::new(decode("what a snapshot sees", value.as_ref())?));
+        truncations.insert_snapshot(table, stream, base, Arc::new(decode("what a snapshot sees", value.as_ref())?));
     }
     Ok(truncations)
 }

@@ -1,4 +1,4 @@
-//! What is written in one atomic step, and the transaction that it is part of.
+//! The changes of one atomic step, and the context of the transaction being applied.
 
 use super::row_cache::{RowKey, RowVersion};
 use crate::mvcc::{SwitchAt, Truncation};
@@ -6,7 +6,7 @@ use crate::record::{BranchId, HybridTime, LogPosition, OpId, SourceTabletId, Tab
 use crate::tablet::store::StoreBatch;
 use rustc_hash::FxHashMap;
 
-/// What is to be written next, and what becomes true in memory once it is.
+/// The next batch to write, and the in-memory updates to make once it is written.
 #[derive(Default)]
 pub(crate) struct Step {
     pub(crate) batch: StoreBatch,
@@ -14,43 +14,41 @@ pub(crate) struct Step {
     pub(crate) truncations: Vec<(TableId, SourceTabletId, Truncation)>,
     pub(crate) unwritten: UnwrittenRows,
     pub(crate) switches: Vec<(TableId, SourceTabletId, SwitchAt)>,
-    /// Where it moves the end of the tablet's own WAL.
+    /// The new end of the tablet's WAL, if the step advances it.
     pub(crate) wal_end: Option<WalPosition>,
-    /// The time of the last local commit that it makes whole.
+    /// The time of the last local commit that the step completes.
     pub(crate) local_applied: Option<HybridTime>,
-    /// Its versions of tables of one's own.
+    /// The step's versions in local tables.
     pub(crate) local_rows: Vec<(RowKey, RowVersion)>,
-    /// The branches that are being applied, if what they do depends on what is there. Whoever finds them after a crash must
-    /// know that a part of them was written.
-    pub(crate) part_of: Vec<BranchId>,
+    /// The branches being applied, if their effect depends on the stored rows. Recovery after a crash must know that they were partially written.
+    pub(crate) in_progress: Vec<BranchId>,
 }
 
-/// The transaction that is being applied.
-pub(crate) struct Applying<'a> {
+/// The context of the transaction being applied.
+pub(crate) struct ApplyContext<'a> {
     pub(crate) step: &'a mut Step,
     pub(crate) transaction: TransactionId,
     pub(crate) time: HybridTime,
     pub(crate) position: LogPosition,
-    /// The branch whose writes are applied now: set before the first.
+    /// The branch whose writes are being applied. Set before its first write.
     pub(crate) branch: BranchId,
-    /// What its server calls its transaction, where the table of the current write is being copied and that tells what the
-    /// copy has. Else 0.
-    pub(crate) number: u32,
-    /// Whether it wrote here through more than one stream.
+    /// The transaction's XID, if the current write's table is being copied and the XID determines whether the copy includes the write. Otherwise 0.
+    pub(crate) xid: u32,
+    /// Whether the transaction wrote to this tablet through more than one stream.
     pub(crate) several_streams: bool,
-    /// Whether a key has one writer.
+    /// Whether each key may have only one writer.
     pub(crate) one_writer: bool,
     /// Set when a write fills cells from another key, or removes one of several identical rows.
     pub(crate) filling: Option<FillContext>,
-    /// How many removals were owed so far.
-    pub(crate) owed: u32,
-    /// Whether cells that one of its writes leaves unchanged wait for a copy.
-    pub(crate) noted: bool,
-    /// Whether it wrote a row that a later truncation removes, which was applied before it.
+    /// The number of pending removals recorded so far.
+    pub(crate) pending_removals: u32,
+    /// Whether one of the transaction's writes has a pending fill.
+    pub(crate) has_pending_fill: bool,
+    /// Whether the transaction wrote a row that a newer, already applied truncation removes.
     pub(crate) is_late: bool,
 }
 
-impl<'a> Applying<'a> {
+impl<'a> ApplyContext<'a> {
     pub(crate) fn new(
         step: &'a mut Step,
         (transaction, time, position): (TransactionId, HybridTime, LogPosition),
@@ -64,10 +62,10 @@ impl<'a> Applying<'a> {
             time,
             position,
             branch: BranchId { stream: SourceTabletId(0), opened: OpId::ZERO },
-            number: 0,
+            xid: 0,
             filling: None,
-            owed: 0,
-            noted: false,
+            pending_removals: 0,
+            has_pending_fill: false,
             one_writer,
             several_streams,
             is_late: false,
@@ -75,28 +73,28 @@ impl<'a> Applying<'a> {
     }
 }
 
-/// Rows that a step writes and nobody can look up yet: whose they are and when, `None` where the key is gone.
+/// The rows that a step writes and that lookups cannot see yet, each with its stream and time, or `None` if the key is deleted.
 pub(crate) type UnwrittenRows = FxHashMap<(TableId, Vec<u8>), Option<(SourceTabletId, HybridTime)>>;
 
-/// A transaction that changes keys: the old key's delete may come before the new key's write is filled from it.
+/// State for a transaction that changes keys: the old key may be deleted before the new key's write is filled from it.
 #[derive(Default)]
 pub(crate) struct FillContext {
     /// Rows that the transaction wrote and then deleted, by stream, table and key.
     pub(crate) deleted: FxHashMap<(SourceTabletId, TableId, Vec<u8>), Vec<u8>>,
-    /// Rows that it wrote, deleted by now or not, whose cells wait for a copy.
+    /// Rows that the transaction wrote whose cells wait for a copy, including those deleted since.
     pub(crate) waiting: FxHashMap<(SourceTabletId, TableId, Vec<u8>), WaitingRow>,
 }
 
 /// A row whose cells wait for a copy.
 #[derive(Clone)]
 pub(crate) struct WaitingRow {
-    /// The key that it had before the transaction.
+    /// The row's key before the transaction.
     pub(crate) from: Vec<u8>,
-    /// Its bytes, with cells to be filled.
+    /// The encoded row, with cells to be filled.
     pub(crate) row: Vec<u8>,
 }
 
-/// A place in the WAL: the last index at or below it, and the bytes of all records up to there.
+/// A position in the WAL: the last index at or before it, and the total size of the records up to there.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub(crate) struct WalPosition {
     pub(crate) index: u64,

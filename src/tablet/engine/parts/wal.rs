@@ -1,8 +1,6 @@
-//! The tablet's own WAL: what it applied, as a stream that a CDC service hands on, so that a replica can be a source.
+//! The tablet's WAL: the applied changes as a stream that a CDC service serves, so that a replica can be a source.
 //!
-//! Records stand at 1, 2, 3, … in the form in which they are sent. A transaction's are written in the step that deletes
-//! its provisional records, or before it, and [`KeyKind::WalEnd`] moves in that step: what lies above it after a crash is
-//! half a transaction, which is deleted and comes again when the transaction is applied again.
+//! Records have the indexes 1, 2, 3, … and are stored in wire format. A transaction's records are written in or before the step that deletes its provisional records, and [`KeyKind::WalEnd`] advances in that step. After a crash, anything beyond it is a partial transaction, which is deleted and rewritten when the transaction is applied again.
 
 use super::schemas::Schemas;
 use super::step::{Step, WalPosition};
@@ -19,35 +17,35 @@ use prost::Message;
 use std::collections::BTreeSet;
 use tokio::sync::watch;
 
-/// The term of every position: a WAL has one writer for ever, and its indexes are never given twice.
+/// The term of every position. A WAL only ever has one writer, and its indexes are never reused.
 pub(crate) const TERM: u64 = 1;
-/// Records that are trimmed for each one written, at most, or as many times the bytes: above 1, so that trimming keeps up.
-const TRIMMED_FOR_EACH: u64 = 2;
+/// The maximum ratio of trimmed to written records (or bytes). Greater than 1, so that trimming keeps up.
+const TRIMMED_PER_WRITTEN: u64 = 2;
 
-/// What readers of the WAL wait for. Set by the worker.
+/// The positions that WAL readers wait for. Set by the worker.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub(crate) struct WalEnds {
-    /// The end of the last whole transaction.
+    /// The end of the last complete transaction.
     pub(crate) written: u64,
-    /// What of it is durable, and may be shown (rule "durable first").
+    /// The end of the durable part, which may be served (rule "durable first").
     pub(crate) durable: u64,
 }
 
-/// What the worker holds of the WAL.
+/// The worker's state of the WAL.
 #[derive(Default, Debug)]
-pub(crate) struct OwnWal {
-    /// Where the next record follows.
+pub(crate) struct TabletWal {
+    /// The position that the next record follows.
     at: WalPosition,
-    /// The end of the last whole transaction that is written.
+    /// The end of the last complete transaction in the store.
     end: WalPosition,
-    /// Everything at or below was trimmed.
+    /// Everything at or before this position has been trimmed.
     trimmed: WalPosition,
     pub(crate) readers: WalReaders,
-    /// Shapes whose Schema record was written since the tablet was opened.
-    known: BTreeSet<(TableId, u32)>,
-    /// Write records of the transaction that is being applied.
+    /// The schemas whose Schema record has been written since the tablet was opened.
+    written_schemas: BTreeSet<(TableId, u32)>,
+    /// The number of Write records of the transaction being applied.
     records: u64,
-    /// No transaction of the WAL committed later, trimmed ones included.
+    /// The latest commit time in the WAL, including trimmed transactions.
     newest: HybridTime,
     ends: watch::Sender<WalEnds>,
 }
@@ -55,18 +53,17 @@ pub(crate) struct OwnWal {
 /// A transaction in the WAL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum WalTransaction {
-    /// One of the log's: the same on all of its tablets.
+    /// A transaction from the transaction log, with the same ID on all of its tablets.
     Decided(TransactionId),
-    /// What a truncation at this time removed of what that one wrote on this tablet: each tablet's is a transaction of its own
-    /// (see `operations/truncate.rs`).
+    /// The deletes that a truncation at this time causes for that transaction's rows on this tablet. They form a separate transaction on each tablet (see `operations/truncate.rs`).
     Removed(TransactionId, HybridTime, ReplicaTabletId),
-    /// A local commit or drop, by its time, which no other has.
+    /// A local commit or drop, identified by its unique time.
     Local(HybridTime),
 }
 
-/// The transaction's id in the stream.
-fn transaction_id(said: WalTransaction) -> Option<cdc::SourceTransactionId> {
-    let id = match said {
+/// Returns the transaction's ID in the stream.
+fn transaction_id(transaction: WalTransaction) -> Option<cdc::SourceTransactionId> {
+    let id = match transaction {
         WalTransaction::Decided(id) => id.0.to_be_bytes().to_vec(),
         WalTransaction::Local(time) => format!("local-{time}").into_bytes(),
         WalTransaction::Removed(id, at, tablet) => {
@@ -76,12 +73,12 @@ fn transaction_id(said: WalTransaction) -> Option<cdc::SourceTransactionId> {
     Some(cdc::SourceTransactionId { id: id.into(), incarnation: 0 })
 }
 
-/// A tablet's name as a source: its number in the log, which all tablets of the log agree on.
+/// Returns a tablet's name as a source: its ID in the transaction log, which all tablets of that log agree on.
 pub(crate) fn tablet_name(id: ReplicaTabletId) -> String {
     id.to_string()
 }
 
-/// A shape as a CDC service sends it.
+/// Converts a schema to its CDC message.
 pub(crate) fn schema_record(schema: &TableSchema) -> cdc::Schema {
     let column = |column: &crate::record::Column| cdc::Column {
         name: column.name.clone(),
@@ -95,14 +92,14 @@ pub(crate) fn schema_record(schema: &TableSchema) -> cdc::Schema {
     }
 }
 
-/// A record of the WAL as it is stored, and its size.
+/// Decodes a stored WAL record. Also returns its size.
 pub(crate) fn stored_record(value: &[u8]) -> Result<(cdc::CdcRecord, usize)> {
     let bytes = decode::<StoredWal<'_>>("a WAL record", value)?.record.0;
     let record = cdc::CdcRecord::decode(bytes).map_err(|e| TabletError::Poisoned(format!("a WAL record: {e}")))?;
     Ok((record, bytes.len()))
 }
 
-/// A key as a CDC service sends it. That of a table of one's own is made to sort, and its texts are in the row.
+/// Converts a key to its CDC form. A local table's key is encoded for sorting, so its text values are taken from the row.
 pub(crate) fn key_record(schema: &TableSchema, key: &Key, row: Option<&Row>) -> Vec<Bytes> {
     let Some(row) = row.filter(|_| schema.table.is_local()) else {
         return key.columns().unwrap_or_default().into_iter().map(Bytes::from).collect();
@@ -112,7 +109,7 @@ pub(crate) fn key_record(schema: &TableSchema, key: &Key, row: Option<&Row>) -> 
 }
 
 fn newest_commit<S: Store>(store: &S) -> Result<HybridTime> {
-    let ((from, below), mut newest) = (KeyKind::Wal.all(), 0);
+    let ((from, below), mut newest) = (KeyKind::Wal.bounds(), 0);
     for entry in store.scan(Space::Wal, &from, &below) {
         if let Some(Record::Commit(commit)) = stored_record(entry?.1.as_ref())?.0.record {
             newest = commit.commit_hybrid_time.max(newest);
@@ -121,62 +118,62 @@ fn newest_commit<S: Store>(store: &S) -> Result<HybridTime> {
     Ok(HybridTime::from_u64(newest))
 }
 
-impl OwnWal {
-    /// Finds the WAL again, without the half of a transaction that a crash left at its end.
+impl TabletWal {
+    /// Recovers the WAL, deleting any partial transaction that a crash left at its end.
     pub(crate) fn recover<S: Store>(store: &S, safe_time: HybridTime) -> Result<Self> {
         let mut wal = Self::default();
-        if let Some(value) = store.get(Space::Wal, &KeyKind::WalEnd.only())? {
+        if let Some(value) = store.get(Space::Wal, &KeyKind::WalEnd.single_key())? {
             let (index, bytes) = decode("the WAL's end", value.as_ref())?;
             wal.end = WalPosition { index, bytes };
             wal.at = wal.end;
             wal.newest = match decode::<(u64, u64, HybridTime)>("the WAL's end", value.as_ref()) {
                 Ok((.., newest)) => newest,
-                // Version 0.1.0 does not keep it.
+                // Version 0.1.0 does not store the newest commit time.
                 Err(_) => newest_commit(store)?,
             };
         }
-        let (from, below) = KeyKind::Wal.all();
+        let (from, below) = KeyKind::Wal.bounds();
         wal.trimmed = match store.scan(Space::Wal, &from, &below).next() {
             Some(first) => {
                 let (key, value) = first?;
                 let index = KeyReader(&key.as_ref()[1..]).u64().unwrap_or_default();
                 let first: StoredWal<'_> = decode("a WAL record", value.as_ref())?;
-                WalPosition { index: index.saturating_sub(1), bytes: first.before }
+                WalPosition { index: index.saturating_sub(1), bytes: first.offset }
             }
             None => wal.end,
         };
-        let mut half = StoreBatch::default();
+        let mut partial = StoreBatch::default();
         for entry in store.scan(Space::Wal, &keys::wal(wal.end.index + 1), &below) {
-            half.delete(Space::Wal, entry?.0.as_ref().to_vec());
+            partial.delete(Space::Wal, entry?.0.as_ref().to_vec());
         }
-        store.write(half)?;
+        store.write(partial)?;
         wal.readers = WalReaders::recover(store)?;
-        wal.readers.note_safe_time(wal.end.index, safe_time, wal.trimmed.index);
+        wal.readers.record_safe_time(wal.end.index, safe_time, wal.trimmed.index);
         wal.ends.send_replace(WalEnds { written: wal.end.index, durable: wal.end.index });
         Ok(wal)
     }
 
-    /// What readers wait for.
+    /// Returns the channel on which readers wait for new records.
     pub(crate) fn ends(&self) -> watch::Sender<WalEnds> {
         self.ends.clone()
     }
 
-    /// Where the next record follows.
+    /// Returns the position that the next record follows.
     pub(crate) fn at(&self) -> WalPosition {
         self.at
     }
 
-    /// The index of the last record.
+    /// Returns the index of the last record.
     pub(crate) fn last(&self) -> u64 {
         self.end.index
     }
 
-    /// When its newest transaction committed.
+    /// Returns the commit time of the newest transaction.
     pub(crate) fn newest(&self) -> HybridTime {
         self.newest
     }
 
-    /// Everything at or below this index is gone.
+    /// Returns the index up to which the WAL has been trimmed.
     pub(crate) fn trimmed(&self) -> u64 {
         self.trimmed.index
     }
@@ -185,31 +182,31 @@ impl OwnWal {
         let index = self.at.index + 1;
         let at = Some(cdc::OpId { term: TERM, index });
         let bytes = cdc::CdcRecord { at, record: Some(record) }.encode_to_vec();
-        batch.put(Space::Wal, keys::wal(index), encode(&StoredWal { before: self.at.bytes, record: Raw(&bytes) })?);
+        batch.put(Space::Wal, keys::wal(index), encode(&StoredWal { offset: self.at.bytes, record: Raw(&bytes) })?);
         self.at = WalPosition { index, bytes: self.at.bytes + bytes.len() as u64 };
         Ok(())
     }
 
-    /// The step that ends here was not written: the WAL goes on where it was.
+    /// Rewinds to the end of the last complete transaction, after a step that was not written.
     pub(crate) fn rewind(&mut self) {
         self.at = self.end;
         self.records = 0;
-        self.known.clear();
+        self.written_schemas.clear();
     }
 
-    /// A step that moved the WAL's end is written.
+    /// Records that a step that advances the WAL's end has been written.
     pub(crate) fn written(&mut self, end: WalPosition) {
         self.end = end;
         self.ends.send_modify(|ends| ends.written = end.index);
     }
 
-    /// A barrier has passed.
-    pub(crate) fn now_durable(&mut self) {
+    /// Records a successful sync.
+    pub(crate) fn mark_durable(&mut self) {
         let durable = self.end.index;
         self.ends.send_if_modified(|ends| std::mem::replace(&mut ends.durable, durable) != durable);
     }
 
-    /// The Write record of a write that became a version.
+    /// Appends the Write record for a write that became a version.
     pub(crate) fn write(
         &mut self,
         step: &mut Step,
@@ -224,7 +221,7 @@ impl OwnWal {
             return Err(TabletError::Refused(format!("the shape of table {} is not known here", write.table).into()));
         };
         let table = schema.name.clone();
-        if self.known.insert((schema.table, schema.version)) {
+        if self.written_schemas.insert((schema.table, schema.version)) {
             self.append(&mut step.batch, Record::Schema(schema_record(schema)))?;
         }
         let key = key_record(schema, &Key(Bytes::copy_from_slice(write.key.0)), row.as_ref());
@@ -239,8 +236,7 @@ impl OwnWal {
         self.append(&mut step.batch, Record::Write(record))
     }
 
-    /// The records that end a transaction: all of it is carried, and it is committed. It counts once the WAL's end is moved
-    /// behind them ([`OwnWal::end`]).
+    /// Appends the Applying and Commit records that end a transaction. They take effect once the WAL's end is advanced past them ([`TabletWal::advance_end`]).
     pub(crate) fn commit(
         &mut self,
         step: &mut Step,
@@ -252,7 +248,7 @@ impl OwnWal {
         let records = Some(std::mem::take(&mut self.records));
         let transaction = transaction_id(id);
         let applying = cdc::Applying { transaction: transaction.clone(), records };
-        // Every involved tablet's Commit record says the same; so none says how many records the others carry.
+        // All involved tablets must write identical Commit records, so none includes record counts.
         let involved = |&tablet: &_| cdc::InvolvedTablet { tablet: tablet_name(tablet), records: None };
         let involved = tablets.iter().map(involved).collect();
         let commit = cdc::Commit { transaction, commit_hybrid_time: time.to_u64(), involved };
@@ -260,51 +256,50 @@ impl OwnWal {
         self.append(&mut step.batch, Record::Commit(commit))
     }
 
-    /// Everything said so far is whole once this step is written.
-    pub(crate) fn end(&self, step: &mut Step) -> Result {
+    /// Advances the WAL's end past everything appended so far, once this step is written.
+    pub(crate) fn advance_end(&self, step: &mut Step) -> Result {
         step.wal_end = Some(self.at);
-        step.batch.put(Space::Wal, KeyKind::WalEnd.only(), encode(&(self.at.index, self.at.bytes, self.newest))?);
+        step.batch.put(Space::Wal, KeyKind::WalEnd.single_key(), encode(&(self.at.index, self.at.bytes, self.newest))?);
         Ok(())
     }
 
-    /// A SafeTime record: everything committed at or below it has been carried.
+    /// Appends a SafeTime record, which states that the WAL contains everything committed at or before `time`.
     pub(crate) fn safe_time(&mut self, step: &mut Step, time: HybridTime) -> Result {
         let record = Record::SafeTime(cdc::SafeTime { hybrid_time: time.to_u64() });
         self.append(&mut step.batch, record)?;
-        self.readers.note_safe_time(self.at.index, time, self.trimmed.index);
-        self.end(step)
+        self.readers.record_safe_time(self.at.index, time, self.trimmed.index);
+        self.advance_end(step)
     }
 
-    /// A Recopy record: rows come or go without Write records.
+    /// Appends a Recopy record, which states that rows appear or disappear without Write records.
     pub(crate) fn recopy(&mut self, step: &mut Step) -> Result {
         self.append(&mut step.batch, Record::Recopy(cdc::Recopy::default()))?;
-        self.end(step)
+        self.advance_end(step)
     }
 
-    /// Trims what every reader has acknowledged, and what is more than `most_bytes`, in step with what was written since
-    /// `before`. Where a first reader `needs_copy` in any case, nothing is kept for it.
+    /// Trims the records that every reader has acknowledged and those that exceed `max_bytes`, in proportion to what was written since `before`. If a first reader `needs_copy` anyway, nothing is retained for it.
     pub(crate) fn trim<S: Store>(
         &mut self,
         step: &mut Step,
         store: &S,
         before: WalPosition,
         needs_copy: bool,
-        most_bytes: u64,
+        max_bytes: u64,
     ) -> Result {
         let acknowledged = match self.readers.acknowledged() {
             None if needs_copy => self.end.index,
             acknowledged => acknowledged.unwrap_or_default(),
         };
-        let through = |index: u64| match store.get(Space::Wal, &keys::wal(index + 1))? {
-            Some(next) => Ok::<_, TabletError>(decode::<StoredWal<'_>>("a WAL record", next.as_ref())?.before),
+        let bytes_through = |index: u64| match store.get(Space::Wal, &keys::wal(index + 1))? {
+            Some(next) => Ok::<_, TabletError>(decode::<StoredWal<'_>>("a WAL record", next.as_ref())?.offset),
             None => Ok(self.end.bytes),
         };
-        // The first place from here on up to which there are so many bytes.
+        // Finds the first index, starting at `from`, up to which the WAL has at least `bytes` bytes.
         let first = |from: u64, bytes: u64| {
             let (mut from, mut above) = (from, self.end.index);
             while from < above {
                 let middle = from.midpoint(above);
-                if through(middle)? < bytes {
+                if bytes_through(middle)? < bytes {
                     from = middle + 1;
                 } else {
                     above = middle;
@@ -312,18 +307,18 @@ impl OwnWal {
             }
             Ok::<_, TabletError>(from)
         };
-        // As few as make the rest small enough: whoever is nearly up to date goes on.
-        let too_many = self.end.bytes.saturating_sub(most_bytes);
-        let kept = acknowledged.min(self.end.index).max(self.trimmed.index);
-        let most = if self.trimmed.bytes < too_many { first(kept, too_many)? } else { kept };
-        // In step with what is written, in number or in bytes.
-        let number = self.trimmed.index + (self.at.index - before.index) * TRIMMED_FOR_EACH;
-        let bytes = self.trimmed.bytes + (self.at.bytes - before.bytes) * TRIMMED_FOR_EACH;
-        let upto = if most > number { most.min(first(number, bytes)?) } else { most };
+        // Trim no more than the size limit requires, so that nearly current readers can continue.
+        let excess_bytes = self.end.bytes.saturating_sub(max_bytes);
+        let trimmable = acknowledged.min(self.end.index).max(self.trimmed.index);
+        let target = if self.trimmed.bytes < excess_bytes { first(trimmable, excess_bytes)? } else { trimmable };
+        // Limit the work in proportion to what was written, by count or by bytes.
+        let paced_index = self.trimmed.index + (self.at.index - before.index) * TRIMMED_PER_WRITTEN;
+        let bytes = self.trimmed.bytes + (self.at.bytes - before.bytes) * TRIMMED_PER_WRITTEN;
+        let upto = if target > paced_index { target.min(first(paced_index, bytes)?) } else { target };
         if upto <= self.trimmed.index {
             return Ok(());
         }
-        let bytes = through(upto)?;
+        let bytes = bytes_through(upto)?;
         for index in self.trimmed.index + 1..=upto {
             step.batch.delete(Space::Wal, keys::wal(index));
         }
@@ -331,11 +326,11 @@ impl OwnWal {
         Ok(())
     }
 
-    /// Trims so many records more, of a WAL that is not written any more; whether there were any.
-    pub(crate) fn trim_rest(&mut self, batch: &mut StoreBatch, most: u64) -> bool {
-        let (from, upto) = (self.trimmed.index + 1, self.end.index.min(self.trimmed.index + most));
+    /// Trims up to `limit` more records from a WAL that is no longer written. Returns whether there were any.
+    pub(crate) fn trim_rest(&mut self, batch: &mut StoreBatch, limit: u64) -> bool {
+        let (from, upto) = (self.trimmed.index + 1, self.end.index.min(self.trimmed.index + limit));
         (from..=upto).for_each(|index| batch.delete(Space::Wal, keys::wal(index)));
-        // What is left is of use to nobody, and does not count.
+        // No reader can use the remaining records, so their bytes are not counted.
         self.trimmed = WalPosition { index: upto, bytes: self.end.bytes };
         from <= upto
     }

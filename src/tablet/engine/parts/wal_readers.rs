@@ -1,35 +1,35 @@
-//! Who reads the tablet's own WAL, and how far each is.
+//! The readers of the tablet's WAL, and their positions.
 
 use super::keyspace::scan;
-use crate::limits::{READER_AWAY_LOOKS, READER_IDLE_LOOKS};
+use crate::limits::{READER_INACTIVE_TICKS, READER_IDLE_TICKS};
 use crate::record::HybridTime;
 use crate::tablet::Result;
-use crate::tablet::change_log::PASSING_READER;
+use crate::tablet::change_log::TRANSIENT_READER_PREFIX;
 use crate::tablet::format::{decode, encode};
 use crate::tablet::keys::{self, KeyKind};
 use crate::tablet::store::{Space, Store, StoreBatch};
 use std::collections::{BTreeMap, VecDeque};
 
-/// Microseconds between the SafeTime records that are kept in mind.
-const SAFE_TIMES_APART: u64 = 1_000_000;
+/// The minimum interval, in microseconds, between remembered SafeTime records.
+const SAFE_TIME_INTERVAL_MICROS: u64 = 1_000_000;
 
 #[derive(Default, Debug)]
 pub(crate) struct WalReaders {
-    /// The last index that each has acknowledged, and the looks since it asked last.
+    /// Each reader's last acknowledged index, and the ticks since its last request.
     readers: BTreeMap<String, (u64, u32)>,
-    /// Indexes of some SafeTime records with their times, the newest always.
+    /// The indexes and times of a sample of SafeTime records, always including the newest.
     safe_times: VecDeque<(u64, HybridTime)>,
 }
 
 impl WalReaders {
     pub(crate) fn recover<S: Store>(store: &S) -> Result<Self> {
-        let mut found = Self::default();
+        let mut recovered = Self::default();
         for entry in scan(store, KeyKind::WalReader) {
             let (key, value) = entry?;
             let name = String::from_utf8_lossy(&key.as_ref()[1..]).into_owned();
-            found.readers.insert(name, (decode("a WAL reader", value.as_ref())?, 0));
+            recovered.readers.insert(name, (decode("a WAL reader", value.as_ref())?, 0));
         }
-        Ok(found)
+        Ok(recovered)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -40,23 +40,23 @@ impl WalReaders {
         self.readers.contains_key(reader)
     }
 
-    /// Up to where all have acknowledged.
+    /// Returns the index that all readers have acknowledged.
     pub(crate) fn acknowledged(&self) -> Option<u64> {
         self.readers.values().map(|(index, _)| *index).min()
     }
 
-    /// A reader has everything up to here; a new reader is noted from here on.
+    /// Records that a reader has everything up to `index`, and registers the reader if it is new.
     pub(crate) fn acknowledge<S: Store>(&mut self, store: &S, reader: &str, index: u64) -> Result {
         match self.readers.get_mut(reader) {
-            Some((held, looks)) if *held >= index => *looks = 0,
-            _ => self.keep_after(store, reader, index)?,
+            Some((acknowledged, idle_ticks)) if *acknowledged >= index => *idle_ticks = 0,
+            _ => self.retain_after(store, reader, index)?,
         }
         Ok(())
     }
 
-    /// Keeps what follows this index for a reader.
-    pub(crate) fn keep_after<S: Store>(&mut self, store: &S, reader: &str, index: u64) -> Result {
-        if !reader.starts_with(PASSING_READER) {
+    /// Retains the records after `index` for a reader.
+    pub(crate) fn retain_after<S: Store>(&mut self, store: &S, reader: &str, index: u64) -> Result {
+        if !reader.starts_with(TRANSIENT_READER_PREFIX) {
             let mut batch = StoreBatch::default();
             batch.put(Space::Wal, keys::wal_reader(reader), encode(&index)?);
             store.write(batch)?;
@@ -65,22 +65,22 @@ impl WalReaders {
         Ok(())
     }
 
-    /// Time has passed. Passing readers that do not ask any more are forgotten, and all that have not come up to `gone_below`.
-    pub(crate) fn look(&mut self, batch: &mut StoreBatch, gone_below: u64) {
-        self.readers.retain(|name, (index, looks)| {
-            *looks = looks.saturating_add(1);
-            if *index < gone_below {
+    /// Ages the readers. Removes idle transient readers, and all readers that have not reached `min_index`.
+    pub(crate) fn tick(&mut self, batch: &mut StoreBatch, min_index: u64) {
+        self.readers.retain(|name, (index, idle_ticks)| {
+            *idle_ticks = idle_ticks.saturating_add(1);
+            if *index < min_index {
                 batch.delete(Space::Wal, keys::wal_reader(name));
             }
-            *index >= gone_below && (*looks <= READER_IDLE_LOOKS || !name.starts_with(PASSING_READER))
+            *index >= min_index && (*idle_ticks <= READER_IDLE_TICKS || !name.starts_with(TRANSIENT_READER_PREFIX))
         });
     }
 
-    /// A SafeTime record stands at this index. The WAL is trimmed up to the other.
-    pub(crate) fn note_safe_time(&mut self, index: u64, time: HybridTime, trimmed: u64) {
+    /// Records a SafeTime record at `index`. The WAL has been trimmed up to `trimmed`.
+    pub(crate) fn record_safe_time(&mut self, index: u64, time: HybridTime, trimmed: u64) {
         let before = self.safe_times.iter().rev().nth(1);
         let last = self.safe_times.back().zip(before);
-        if last.is_some_and(|(last, before)| last.1.micros().saturating_sub(before.1.micros()) < SAFE_TIMES_APART) {
+        if last.is_some_and(|(last, before)| last.1.micros().saturating_sub(before.1.micros()) < SAFE_TIME_INTERVAL_MICROS) {
             self.safe_times.pop_back();
         }
         self.safe_times.push_back((index, time));
@@ -90,10 +90,9 @@ impl WalReaders {
         }
     }
 
-    /// The slowest reader that can still go on, and the safe time that it has come to: it may ask for the rows of that time.
-    /// One that is away needs the WAL alone.
+    /// Returns the slowest reader that can still continue, and the safe time that it has reached: it may request the rows as of that time. A long-inactive reader is ignored, because it needs only the WAL.
     pub(crate) fn slowest(&self, trimmed: u64) -> Option<(&str, HybridTime)> {
-        let present = self.readers.iter().filter(|(_, (_, looks))| *looks <= READER_AWAY_LOOKS);
+        let present = self.readers.iter().filter(|(_, (_, idle_ticks))| *idle_ticks <= READER_INACTIVE_TICKS);
         let readers = present.map(|(name, (index, _))| (*index, name.as_str()));
         let (acknowledged, name) = readers.filter(|(index, _)| *index >= trimmed).min()?;
         let passed = self.safe_times.iter().take_while(|(index, _)| *index <= acknowledged).last();

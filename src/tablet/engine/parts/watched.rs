@@ -1,22 +1,22 @@
-//! The store as a tablet holds it: the page cache hears of every version that is written or deleted.
+//! A store wrapper that notifies the page cache of every version that is written or deleted.
 
 use super::page_cache::PageCache;
 use crate::tablet::store::{Read, Scanned, Space, Store, StoreBatch, StoreFailed};
 use std::sync::Arc;
 
 #[derive(Clone)]
-pub(crate) struct Watched<S> {
+pub(crate) struct WatchedStore<S> {
     store: S,
     pub(crate) pages: Arc<PageCache>,
 }
 
-impl<S> Watched<S> {
+impl<S> WatchedStore<S> {
     pub(crate) fn new(store: S, cache_bytes: usize) -> Self {
         Self { store, pages: Arc::new(PageCache::new(cache_bytes)) }
     }
 }
 
-impl<S: Store> Read for Watched<S> {
+impl<S: Store> Read for WatchedStore<S> {
     type Slice = S::Slice;
 
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<S::Slice>, StoreFailed> {
@@ -28,7 +28,7 @@ impl<S: Store> Read for Watched<S> {
     }
 }
 
-impl<S: Store> Store for Watched<S> {
+impl<S: Store> Store for WatchedStore<S> {
     type View = S::View;
 
     fn view(&self) -> S::View {
@@ -61,8 +61,8 @@ impl<S: Store> Store for Watched<S> {
         self.store.sync()
     }
 
-    fn give_room_back(&self) -> Result<(), StoreFailed> {
-        self.store.give_room_back()
+    fn reclaim_space(&self) -> Result<(), StoreFailed> {
+        self.store.reclaim_space()
     }
 
     fn bytes(&self) -> u64 {

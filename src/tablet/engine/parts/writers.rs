@@ -1,14 +1,12 @@
-//! Without a common clock a key has one writer.
+//! Enforcing one writer per key when there is no common clock.
 //!
-//! Nothing says in which order two servers wrote one key, so the second of two that hold a row of one key stops by name:
-//! what was decided is applied whole, and from then on nothing more is taken from that stream, until the other server's
-//! row is deleted. A row that moves between two servers, in one transaction or in two, is a delete on one of them.
+//! The order in which two servers wrote a key is unknown, so the second of two streams with a row under one key stops with an explicit error. Decided transactions are still applied completely, but nothing more is accepted from that stream until the other server's row is deleted. A row that moves between two servers, in one transaction or in two, is a delete on one of them.
 
-use super::copies::{TablePart, part_of};
+use super::copies::{TablePart, parse_part};
 use super::keyspace::{damaged, scan};
 use super::lookup::Lookup;
 use super::schemas::Schemas;
-use super::step::Applying;
+use super::step::ApplyContext;
 use crate::limits::TWICE_WRITTEN_KEYS;
 use crate::planted::{Bug, planted};
 use crate::record::{HybridTime, Key, SourceTabletId, TableId};
@@ -19,17 +17,17 @@ use crate::tablet::{Result, TabletError};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Two streams' rows of one key.
+/// Two streams that both have a row under one key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct DoubleWrite {
-    /// The second: it stops.
+    /// The stream that wrote second, which is stopped.
     second: SourceTabletId,
-    /// Whose row was there.
+    /// The stream whose row already existed.
     first: SourceTabletId,
 }
 
 impl DoubleWrite {
-    /// Whose row is left when this stream deletes its own.
+    /// Returns the stream whose row remains when this stream deletes its own.
     fn other_than(self, stream: SourceTabletId) -> Option<SourceTabletId> {
         if stream == self.first { Some(self.second) } else { (stream == self.second).then_some(self.first) }
     }
@@ -37,18 +35,18 @@ impl DoubleWrite {
 
 #[derive(Default, Debug)]
 pub(crate) struct Writers {
-    /// The streams that ever wrote to each table: where it was one, nothing has to be looked for.
+    /// The streams that have ever written to each table. A table with a single writer needs no lookups.
     by_table: BTreeMap<TableId, BTreeSet<SourceTabletId>>,
-    /// Keys of which two streams hold a row.
-    twice: BTreeMap<(TableId, Vec<u8>), DoubleWrite>,
+    /// The keys for which two streams have a row.
+    double_writes: BTreeMap<(TableId, Vec<u8>), DoubleWrite>,
 }
 
-/// What a write means for other streams' rows of its key.
+/// The effect of a write on other streams' rows with the same key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WriteEffect {
-    Counts,
-    /// It is a delete, and this other stream's row of the key stays shown.
-    Beside(SourceTabletId),
+    Normal,
+    /// The write is a delete, and this other stream's row stays visible.
+    KeepsOther(SourceTabletId),
 }
 
 impl Writers {
@@ -56,112 +54,112 @@ impl Writers {
         let mut writers = Self::default();
         for entry in scan(store, KeyKind::Writer) {
             let (key, _) = entry?;
-            let ((table, stream), _) = part_of(key.as_ref())?;
+            let ((table, stream), _) = parse_part(key.as_ref())?;
             writers.by_table.entry(table).or_default().insert(stream);
         }
-        for entry in scan(store, KeyKind::Twice) {
+        for entry in scan(store, KeyKind::DoubleWrite) {
             let (key, value) = entry?;
             let mut parts = KeyReader(&key.as_ref()[1..]);
             let table = parts.u32().ok_or_else(|| damaged("writer's"))?;
-            let twice = decode("a key that was written twice", value.as_ref())?;
-            writers.twice.insert((TableId(table), parts.0.to_vec()), twice);
+            let double_write = decode("a key that was written twice", value.as_ref())?;
+            writers.double_writes.insert((TableId(table), parts.0.to_vec()), double_write);
         }
         Ok(writers)
     }
 
-    /// Refuses a stream that put a row under a key where another's is.
+    /// Rejects a stream that put a row under a key where another stream has one.
     pub(crate) fn check(&self, schemas: &Schemas, stream: SourceTabletId) -> Result {
-        let Some(((table, key), twice)) = self.twice.iter().find(|(_, twice)| twice.second == stream) else {
+        let Some(((table, key), double_write)) = self.double_writes.iter().find(|(_, twice)| twice.second == stream) else {
             return Ok(());
         };
         let key = format!("{:?}", Key(key.clone().into()));
-        Err(TabletError::WrittenTwice { table: schemas.name(*table), key, first: twice.first })
+        Err(TabletError::WrittenTwice { table: schemas.name(*table), key, first: double_write.first })
     }
 
-    /// Notes that a stream writes to a table; whether others do, too, and whether that it does is news.
-    pub(crate) fn note(&mut self, batch: &mut StoreBatch, table: TableId, stream: SourceTabletId) -> (bool, bool) {
+    /// Records that a stream writes to a table. Returns whether the table has several writers, and whether this one is new.
+    pub(crate) fn register(&mut self, batch: &mut StoreBatch, table: TableId, stream: SourceTabletId) -> (bool, bool) {
         let writers = self.by_table.entry(table).or_default();
-        let is_news = writers.insert(stream);
-        if is_news {
+        let is_new = writers.insert(stream);
+        if is_new {
             batch.put(Space::Undecided, keys::writer(table, stream), Vec::new());
         }
-        (writers.len() > 1, is_news)
+        (writers.len() > 1, is_new)
     }
 
-    /// Looks at a write of a table that several streams write to, before it becomes a version.
-    pub(crate) fn judge<S: Store>(
+    /// Checks a write to a table with several writers, before the write becomes a version.
+    pub(crate) fn evaluate<S: Store>(
         &mut self,
         lookup: &Lookup<'_, S>,
-        applying: &mut Applying<'_>,
+        applying: &mut ApplyContext<'_>,
         write: &StoredWrite<'_>,
         deletes: bool,
     ) -> Result<WriteEffect> {
         let stream = applying.branch.stream;
         let id = (write.table, write.key.0.to_vec());
-        let there = match applying.step.unwritten.get(&id) {
-            Some(there) => *there,
-            None => lookup.shown_at(write.table, write.key.0, HybridTime::MAX, None)?,
+        let current = match applying.step.unwritten.get(&id) {
+            Some(current) => *current,
+            None => lookup.visible_writer_at(write.table, write.key.0, HybridTime::MAX, None)?,
         };
-        let others = there.filter(|(other, _)| *other != stream);
-        // What is decided late of a stream that has left, say, changes nothing about what is there.
-        let is_seen = !lookup.shared.truncations().is_hidden(write.table, stream);
+        let others = current.filter(|(other, _)| *other != stream);
+        // A write to a hidden table part, such as a late one from a removed stream, does not change the visible row.
+        let is_visible = !lookup.shared.truncations().is_hidden(write.table, stream);
         if deletes && planted(Bug::DeleteBeatsWrite) {
-            return Ok(WriteEffect::Counts);
+            return Ok(WriteEffect::Normal);
         }
         if deletes {
-            if let Some(other) = self.twice.get(&id).and_then(|twice| twice.other_than(stream)) {
-                self.forget_if(&mut applying.step.batch, |key, _| *key == id);
+            if let Some(other) = self.double_writes.get(&id).and_then(|double_write| double_write.other_than(stream)) {
+                self.clear_if(&mut applying.step.batch, |key, _| *key == id);
                 applying.step.unwritten.insert(id, Some((other, applying.time)));
-                return Ok(WriteEffect::Beside(other));
+                return Ok(WriteEffect::KeepsOther(other));
             }
             return Ok(match others {
-                Some((other, time)) if time < applying.time => WriteEffect::Beside(other),
-                // Within one transaction a write beats another stream's delete.
-                Some(_) => WriteEffect::Counts,
+                Some((other, time)) if time < applying.time => WriteEffect::KeepsOther(other),
+                // Within one transaction, a put overrides another stream's delete.
+                Some(_) => WriteEffect::Normal,
                 None => {
-                    if is_seen {
+                    if is_visible {
                         applying.step.unwritten.insert(id, None);
                     }
-                    WriteEffect::Counts
+                    WriteEffect::Normal
                 }
             });
         }
         if let Some((first, _)) = others
-            && self.twice.len() < TWICE_WRITTEN_KEYS
-            && !self.twice.contains_key(&id)
+            && self.double_writes.len() < TWICE_WRITTEN_KEYS
+            && !self.double_writes.contains_key(&id)
         {
-            let twice = DoubleWrite { second: stream, first };
-            applying.step.batch.put(Space::Undecided, keys::twice(write.table, write.key.0), encode(&twice)?);
-            self.twice.insert(id.clone(), twice);
+            let double_write = DoubleWrite { second: stream, first };
+            applying.step.batch.put(Space::Undecided, keys::double_write(write.table, write.key.0), encode(&double_write)?);
+            self.double_writes.insert(id.clone(), double_write);
         }
-        if is_seen {
+        if is_visible {
             applying.step.unwritten.insert(id, Some((stream, applying.time)));
         }
-        Ok(WriteEffect::Counts)
+        Ok(WriteEffect::Normal)
     }
 
-    /// A stream's rows of these keys are gone: whoever stopped for one of them may go on.
-    pub(crate) fn forget(
+    /// Clears the double writes of these keys, whose rows from `first` have been deleted. Streams that they stopped may continue.
+    pub(crate) fn clear_keys(
         &mut self,
         batch: &mut StoreBatch,
         first: SourceTabletId,
-        of: impl Fn(&(TableId, Vec<u8>)) -> bool,
+        is_deleted: impl Fn(&(TableId, Vec<u8>)) -> bool,
     ) {
-        self.forget_if(batch, |key, twice| twice.first == first && of(key));
+        self.clear_if(batch, |key, double_write| double_write.first == first && is_deleted(key));
     }
 
-    /// What is seen of a stream's part of a table is another now: it says nothing about others' rows, nor they about it.
-    pub(crate) fn forget_part(&mut self, batch: &mut StoreBatch, (table, stream): TablePart) {
-        self.forget_if(batch, |key, twice| key.0 == table && (twice.first == stream || twice.second == stream));
+    /// Clears the double writes that involve a table part whose rows a switch has replaced.
+    pub(crate) fn clear_part(&mut self, batch: &mut StoreBatch, (table, stream): TablePart) {
+        self.clear_if(batch, |key, double_write| key.0 == table && (double_write.first == stream || double_write.second == stream));
     }
 
-    fn forget_if(&mut self, batch: &mut StoreBatch, over: impl Fn(&(TableId, Vec<u8>), &DoubleWrite) -> bool) {
-        self.twice.retain(|key, twice| {
-            let over = over(key, twice);
-            if over {
-                batch.delete(Space::Undecided, keys::twice(key.0, &key.1));
+    fn clear_if(&mut self, batch: &mut StoreBatch, predicate: impl Fn(&(TableId, Vec<u8>), &DoubleWrite) -> bool) {
+        self.double_writes.retain(|key, double_write| {
+            let is_resolved = predicate(key, double_write);
+            if is_resolved {
+                batch.delete(Space::Undecided, keys::double_write(key.0, &key.1));
             }
-            !over
+            !is_resolved
         });
     }
 }

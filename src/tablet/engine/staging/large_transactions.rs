@@ -1,48 +1,46 @@
-//! What is needed to write a transaction at the server before it has ended: its chunks as they come, and whether
-//! anything that they rest on is still to be applied.
+//! Support for writing a transaction to the server before it has ended: reading its chunks as they arrive, and checking whether anything that they depend on is still unapplied.
 
 use super::StagedWrites;
 use crate::record::{BranchId, OpId, SourceTabletId};
 use crate::tablet::engine::handle::Engine;
 use crate::tablet::engine::parts::chunks::StreamedTransaction;
-use crate::tablet::engine::worker::AnswerWhen;
+use crate::tablet::engine::worker::ReplyWhen;
 use crate::tablet::format::{Chunk, ProvisionalRecord, decode};
 use crate::tablet::store::{Read, Space, Store};
 use crate::tablet::{Result, keys};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// How many chunks of a transaction were handed over, and up to which number.
+/// How many chunks of a transaction have been read, and up to which number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct WrittenChunks {
-    /// The number of the last one that was looked for.
+    /// The last chunk number that was looked up.
     pub through: u64,
-    /// How many there were.
+    /// How many of those chunks existed.
     pub count: usize,
 }
 
 impl<S: Store> Engine<S> {
-    /// Hands the writes of a transaction's next chunks to `with`, not many more than `max_bytes`, up to and including number
-    /// `newest`, and says how many it handed over by now. Those that were thrown away are passed over.
+    /// Passes to `visit` the writes of a transaction's next chunks, up to and including number `newest` and not much more than `max_bytes`. Also returns the progress so far. Discarded chunks are skipped.
     ///
     /// # Errors
-    /// [`crate::tablet::TabletError::Poisoned`], and what `with` answers.
+    /// [`crate::tablet::TabletError::Poisoned`], or the error of `visit`.
     pub async fn next_chunks<T: Send + 'static>(
         &self,
-        of: StreamedTransaction,
+        transaction: StreamedTransaction,
         before: WrittenChunks,
         newest: u64,
         max_bytes: usize,
-        with: impl FnOnce(&[StagedWrites<'_>]) -> Result<T> + Send + 'static,
+        visit: impl FnOnce(&[StagedWrites<'_>]) -> Result<T> + Send + 'static,
     ) -> Result<(T, WrittenChunks)> {
         let shared = Arc::clone(&self.shared);
-        let (stream, connection, xid) = of;
+        let (stream, connection, xid) = transaction;
         self.queue
             .read(move || {
                 let key = |number| keys::chunk(stream, connection, xid, number);
-                let (mut values, mut bytes, mut now) = (Vec::new(), 0, before);
+                let (mut values, mut bytes, mut progress) = (Vec::new(), 0, before);
                 for number in before.through + 1..=newest {
-                    now.through = number;
+                    progress.through = number;
                     if let Some(value) = shared.store.get(Space::Undecided, &key(number))? {
                         bytes += value.as_ref().len();
                         values.push(value);
@@ -51,37 +49,37 @@ impl<S: Store> Engine<S> {
                         break;
                     }
                 }
-                now.count += values.len();
+                progress.count += values.len();
                 let staged = |value| {
                     let Chunk { writes, .. } = decode("a chunk", value)?;
                     Ok(StagedWrites { decision: 0, stream, writes })
                 };
                 let staged = values.iter().map(|value| staged(value.as_ref()));
-                Ok((with(&staged.collect::<Result<Vec<_>>>()?)?, now))
+                Ok((visit(&staged.collect::<Result<Vec<_>>>()?)?, progress))
             })
             .await
     }
 
-    /// Whether all that a stream brings up to a position has come, and none of its branches is staged but these.
-    pub async fn holds_only(&self, stream: SourceTabletId, upto: OpId, these: BTreeSet<BranchId>) -> Result<bool> {
-        self.call(AnswerWhen::Now, move |state| {
-            let is_stored = state.fencing.mark(stream).stored >= upto;
-            Ok(is_stored && state.branches.up_to(stream, upto).all(|branch| these.contains(&branch)))
+    /// Whether a stream has been stored up to `upto`, and has no staged branches up to there except the `expected` ones.
+    pub async fn has_only(&self, stream: SourceTabletId, upto: OpId, expected: BTreeSet<BranchId>) -> Result<bool> {
+        self.call(ReplyWhen::Now, move |state| {
+            let is_stored = state.fencing.watermark(stream).stored >= upto;
+            Ok(is_stored && state.branches.up_to(stream, upto).all(|branch| expected.contains(&branch)))
         })
         .await
     }
 
-    /// Whether these are the chunks that a branch begins with, all of them up to the last and no others.
-    pub async fn begins_with(&self, branch: BranchId, of: StreamedTransaction, chunks: WrittenChunks) -> Result<bool> {
+    /// Whether a branch starts with exactly these chunks: all of them up to the last one, and no others.
+    pub async fn begins_with(&self, branch: BranchId, transaction: StreamedTransaction, chunks: WrittenChunks) -> Result<bool> {
         let shared = Arc::clone(&self.shared);
         self.queue
             .read(move || {
-                let Some(record) = shared.record_after(branch, 0)? else { return Ok(false) };
+                let Some(record) = shared.probe_record(branch, 0)? else { return Ok(false) };
                 let ProvisionalRecord::Adopted { connection, xid, chunks: adopted } = record.read()? else {
                     return Ok(false);
                 };
                 let written = adopted.iter().filter(|number| **number <= chunks.through).count();
-                Ok((branch.stream, connection, xid) == of && written == chunks.count)
+                Ok((branch.stream, connection, xid) == transaction && written == chunks.count)
             })
             .await
     }

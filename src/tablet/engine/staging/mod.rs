@@ -1,5 +1,4 @@
-//! What serves only a PostgreSQL replica, whose rows live at its server: provisional records are staged here by the same
-//! rules, read when their transactions are decided, and forgotten once the server has them durably.
+//! Staging for a PostgreSQL replica, whose rows are stored on its server. Provisional records are stored here by the usual rules, read when their transactions are decided, and deleted once the server has them durably.
 
 mod copies;
 mod large_transactions;
@@ -11,7 +10,7 @@ use super::parts::runs::StoredRecord;
 use super::parts::shared::Shared;
 use super::parts::step::Step;
 use super::state::TabletState;
-use super::worker::AnswerWhen;
+use super::worker::ReplyWhen;
 use crate::coordinator::{Applied, Decided, ReadPoint, TableSwitch, Work};
 use crate::limits::APPLY_BYTES;
 use crate::mvcc::SwitchAt;
@@ -23,7 +22,7 @@ use crate::tablet::{Result, TabletError};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Where reading goes on within a run of decisions.
+/// The position at which reading resumes within a list of decisions.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Cursor {
     pub decision: usize,
@@ -34,15 +33,15 @@ pub struct Cursor {
 }
 
 impl Cursor {
-    /// The beginning of a decision.
+    /// Returns the cursor at the start of a decision.
     #[must_use]
     pub fn at(decision: usize) -> Self {
         Self { decision, ..Self::default() }
     }
 
-    /// The same, but for a branch's chunks up to this number: the server has them already.
+    /// Returns a cursor that skips a branch's chunks up to this number, which the server already has.
     #[must_use]
-    pub fn without(self, branch: BranchId, chunks: u64) -> Self {
+    pub fn skipping(self, branch: BranchId, chunks: u64) -> Self {
         Self { written: Some((branch, chunks)), ..self }
     }
 
@@ -51,21 +50,21 @@ impl Cursor {
     }
 
     fn is_written(&self, branch: BranchId, chunk: u64) -> bool {
-        self.written.is_some_and(|(of, through)| of == branch && chunk <= through)
+        self.written.is_some_and(|(written_branch, through)| written_branch == branch && chunk <= through)
     }
 }
 
 /// Writes that were staged together, in stream order.
 pub struct StagedWrites<'a> {
-    /// The decision that they belong to.
+    /// The index of the decision that they belong to.
     pub decision: usize,
-    /// The stream that brought them.
+    /// The stream that they came from.
     pub stream: SourceTabletId,
     pub writes: Vec<StoredWrite<'a>>,
 }
 
-/// A piece as it is stored.
-struct StagedPiece<T> {
+/// A provisional record or chunk in its stored form.
+struct StagedItem<T> {
     decision: usize,
     stream: SourceTabletId,
     stored: StagedValue<T>,
@@ -76,86 +75,81 @@ enum StagedValue<T> {
     Chunk(T),
 }
 
-fn gone() -> TabletError {
+fn missing_chunk() -> TabletError {
     TabletError::Poisoned("a staged chunk is gone".into())
 }
 
 impl<S: Store> Engine<S> {
-    /// Hands the writes of the decisions from a cursor up to (not including) decision `end` to `with`, at least one piece
-    /// and not many more than `max_bytes`, and says where to go on: at `end` when all were handed over. Discarded
-    /// branches have none.
+    /// Passes to `visit` the writes of the decisions from a cursor up to, but excluding, decision `end`: at least one record or chunk, and not much more than `max_bytes`. Also returns the cursor to resume from, which is at `end` when all have been read. Discarded branches have no writes.
     ///
     /// # Errors
-    /// [`crate::tablet::TabletError::Poisoned`], and what `with` answers.
-    pub async fn staged<T: Send + 'static>(
+    /// [`crate::tablet::TabletError::Poisoned`], or the error of `visit`.
+    pub async fn read_staged<T: Send + 'static>(
         &self,
         work: Arc<[Decided]>,
         from: Cursor,
         end: usize,
         max_bytes: usize,
-        with: impl FnOnce(&[StagedWrites<'_>]) -> Result<T> + Send + 'static,
+        visit: impl FnOnce(&[StagedWrites<'_>]) -> Result<T> + Send + 'static,
     ) -> Result<(T, Cursor)> {
         let shared = Arc::clone(&self.shared);
         self.queue
             .read(move || {
-                let (pieces, next) = pieces(&shared, &work, from, end, max_bytes)?;
-                let mut staged = Vec::with_capacity(pieces.len());
-                for piece in &pieces {
-                    let writes = match &piece.stored {
+                let (items, next) = read_items(&shared, &work, from, end, max_bytes)?;
+                let mut staged = Vec::with_capacity(items.len());
+                for item in &items {
+                    let writes = match &item.stored {
                         StagedValue::Chunk(value) => decode::<Chunk<'_>>("a chunk", value.as_ref())?.writes,
                         StagedValue::Record(record) => match record.read()? {
-                            ProvisionalRecord::Writes(writes) | ProvisionalRecord::Numbered(_, writes) => writes,
+                            ProvisionalRecord::Writes(writes) | ProvisionalRecord::WithXid(_, writes) => writes,
                             ProvisionalRecord::Adopted { .. } => continue,
                         },
                     };
-                    staged.push(StagedWrites { decision: piece.decision, stream: piece.stream, writes });
+                    staged.push(StagedWrites { decision: item.decision, stream: item.stream, writes });
                 }
-                Ok((with(&staged)?, next))
+                Ok((visit(&staged)?, next))
             })
             .await
     }
 
-    /// The server has applied these decisions durably, and the log up to `through`; the newest decision that it has applied
-    /// stands at `at_server`.
+    /// Deletes the records of decisions that the server has durably applied. The server has applied the transaction log up to `through`, and its newest applied decision is at `at_server`.
     ///
     /// # Errors
     /// [`TabletError::Fenced`] and [`crate::tablet::TabletError::Poisoned`].
-    pub async fn forget_applied(
+    pub async fn delete_applied(
         &self,
         owner: Epoch,
         through: LogPosition,
         at_server: LogPosition,
         work: Vec<Decided>,
     ) -> Result<Applied> {
-        self.call(AnswerWhen::Now, move |state| state.forget_applied(owner, through, at_server, &work)).await
+        self.call(ReplyWhen::Now, move |state| state.delete_applied(owner, through, at_server, &work)).await
     }
 
-    /// How far the log is applied here durably.
+    /// Returns how far the transaction log has been durably applied here.
     pub async fn applied(&self) -> Result<LogPosition> {
-        self.call(AnswerWhen::Now, |state| Ok(state.applied().applied)).await
+        self.call(ReplyWhen::Now, |state| Ok(state.applied().applied)).await
     }
 
-    /// The newest decision that the server has applied, as far as was told here: it can never hold less.
+    /// Returns the newest decision that the server is known to have applied. The server must never have less.
     pub async fn applied_at_server(&self) -> Result<LogPosition> {
-        let kept =
-            |state: &mut TabletState<S>| match state.store.get(Space::Undecided, &KeyKind::AppliedAtServer.only())? {
+        let read_stored =
+            |state: &mut TabletState<S>| match state.store.get(Space::Undecided, &KeyKind::AppliedAtServer.single_key())? {
                 Some(value) => decode("the position applied at the server", value.as_ref()),
                 None => Ok(LogPosition::default()),
             };
-        self.call(AnswerWhen::Now, kept).await
+        self.call(ReplyWhen::Now, read_stored).await
     }
 
-    /// How far the log was heard.
+    /// Returns how far the transaction log has been received.
     #[must_use]
-    pub fn heard(&self) -> LogPosition {
-        *self.shared.heard.borrow()
+    pub fn received(&self) -> LogPosition {
+        *self.shared.received.borrow()
     }
 
-    /// Everything that is seen here is about to be carried to the server; every version here is older than this point.
-    /// Readers see what they saw. The versions can go once the server has them durably ([`Engine::drop_copied`]); of
-    /// copies on their way they stay.
-    pub async fn carried_to_server(&self, from: ReadPoint) -> Result {
-        let carried = move |state: &mut TabletState<S>| {
+    /// Records that all visible rows are about to be transferred to the server. Every version here is older than `from`, and what readers see does not change. The versions can be deleted once the server has them durably ([`Engine::drop_copied`]), except those of copies in progress.
+    pub async fn mark_transferred(&self, from: ReadPoint) -> Result {
+        let mark = move |state: &mut TabletState<S>| {
             let mut step = Step::default();
             let truncations = state.shared.truncations();
             let last: BTreeMap<_, _> =
@@ -163,32 +157,32 @@ impl<S: Store> Engine<S> {
             for (part, SwitchAt { base, .. }) in last {
                 if let Some(base) = base
                     && state.copies.get(part).is_none()
-                    && !state.copies.has_arrived(part)
+                    && !state.copies.has_early(part)
                 {
-                    state.switch(&mut step, from.position, part, TableSwitch::Shown { base, time: from.time })?;
+                    state.switch(&mut step, from.position, part, TableSwitch::Visible { base, time: from.time })?;
                 }
             }
-            state.finish(&mut step)
+            state.write_step(&mut step)
         };
-        self.call(AnswerWhen::Now, carried).await
+        self.call(ReplyWhen::Now, mark).await
     }
 
-    /// Every shape of a table that was learned here.
-    pub async fn learned(&self) -> Result<Vec<TableSchema>> {
-        self.call(AnswerWhen::Now, |state| Ok(state.schemas.all().cloned().collect())).await
+    /// Returns every table schema that the tablet has received.
+    pub async fn known_schemas(&self) -> Result<Vec<TableSchema>> {
+        self.call(ReplyWhen::Now, |state| Ok(state.schemas.all().cloned().collect())).await
     }
 }
 
-type StagedPieces<T> = (Vec<StagedPiece<T>>, Cursor);
+type StagedItems<T> = (Vec<StagedItem<T>>, Cursor);
 
-fn pieces<S: Store>(
+fn read_items<S: Store>(
     shared: &Shared<S>,
     work: &[Decided],
     from: Cursor,
     end: usize,
     max_bytes: usize,
-) -> Result<StagedPieces<S::Slice>> {
-    let (mut pieces, mut bytes) = (Vec::new(), 0);
+) -> Result<StagedItems<S::Slice>> {
+    let (mut items, mut bytes) = (Vec::new(), 0);
     let mut at = from;
     while at.decision < end {
         let branches: &[BranchId] = match work.get(at.decision).map(|decided| &decided.work) {
@@ -197,7 +191,7 @@ fn pieces<S: Store>(
         };
         while let Some(&branch) = branches.get(at.branch) {
             let (decision, stream) = (at.decision, branch.stream);
-            while let Some(record) = shared.record_after(branch, at.record)? {
+            while let Some(record) = shared.probe_record(branch, at.record)? {
                 if let ProvisionalRecord::Adopted { connection, xid, chunks } = record.read()? {
                     while let Some(&number) = chunks.get(at.chunk) {
                         if at.is_written(branch, number) {
@@ -205,32 +199,32 @@ fn pieces<S: Store>(
                             continue;
                         }
                         let key = keys::chunk(stream, connection, xid, number);
-                        let value = shared.store.get(Space::Undecided, &key)?.ok_or_else(gone)?;
+                        let value = shared.store.get(Space::Undecided, &key)?.ok_or_else(missing_chunk)?;
                         bytes += value.as_ref().len();
-                        pieces.push(StagedPiece { decision, stream, stored: StagedValue::Chunk(value) });
+                        items.push(StagedItem { decision, stream, stored: StagedValue::Chunk(value) });
                         at.chunk += 1;
                         if bytes >= max_bytes {
-                            return Ok((pieces, at));
+                            return Ok((items, at));
                         }
                     }
                 } else {
                     bytes += record.len();
-                    pieces.push(StagedPiece { decision, stream, stored: StagedValue::Record(record) });
+                    items.push(StagedItem { decision, stream, stored: StagedValue::Record(record) });
                 }
                 (at.record, at.chunk) = (at.record + 1, 0);
                 if bytes >= max_bytes {
-                    return Ok((pieces, at));
+                    return Ok((items, at));
                 }
             }
             (at.branch, at.record) = (at.branch + 1, 0);
         }
         at = at.next();
     }
-    Ok((pieces, at))
+    Ok((items, at))
 }
 
 impl<S: Store> TabletState<S> {
-    fn forget_applied(
+    fn delete_applied(
         &mut self,
         owner: Epoch,
         through: LogPosition,
@@ -238,29 +232,29 @@ impl<S: Store> TabletState<S> {
         work: &[Decided],
     ) -> Result<Applied> {
         self.fencing.admit_owner(&self.store, owner)?;
-        self.copies.now_staging();
+        self.copies.mark_staging();
         let mut step = Step::default();
         for Decided { work, .. } in work {
             for &branch in work.branches() {
                 if let Some(records) = self.branches.get(branch).map(|branch| branch.records) {
-                    self.forget(&mut step, branch, records)?;
+                    self.delete_branch(&mut step, branch, records)?;
                 }
             }
-            if let Work::Left { stream, kept } = work {
+            if let Work::Left { stream, retained: kept } = work {
                 self.remove_stream(&mut step, *stream, kept)?;
             }
             if step.batch.bytes >= APPLY_BYTES {
-                self.finish(&mut step)?;
+                self.write_step(&mut step)?;
             }
         }
-        let heard = AppliedThrough { position: through.max(self.heard.position), ..self.heard };
-        step.batch.put(Space::Undecided, KeyKind::Applied.only(), encode(&heard)?);
+        let received = AppliedThrough { position: through.max(self.received.position), ..self.received };
+        step.batch.put(Space::Undecided, KeyKind::Applied.single_key(), encode(&received)?);
         if at_server > LogPosition::default() {
-            step.batch.put(Space::Undecided, KeyKind::AppliedAtServer.only(), encode(&at_server)?);
+            step.batch.put(Space::Undecided, KeyKind::AppliedAtServer.single_key(), encode(&at_server)?);
         }
-        self.finish(&mut step)?;
-        self.heard = heard;
-        self.shared.heard.send_replace(heard.position);
+        self.write_step(&mut step)?;
+        self.received = received;
+        self.shared.received.send_replace(received.position);
         Ok(self.applied())
     }
 }

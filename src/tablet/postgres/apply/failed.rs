@@ -1,4 +1,4 @@
-//! What a failure at the server comes to: a wait, or a refused write that is named.
+//! Turns a failure on the server into a retryable error, or into a report of the refused write.
 
 use crate::coordinator::Decided;
 use crate::postgres::Failure;
@@ -12,23 +12,23 @@ use crate::tablet::store::Store;
 use std::sync::Arc;
 
 impl<S: Store> PostgresTablet<S> {
-    /// What a failed group means. Whatever was open at the server is rolled back.
-    pub(super) async fn failed(
+    /// Converts the failure of a group to a tablet error, and rolls back any open server transaction.
+    pub(super) async fn handle_failure(
         &self,
         server: &mut ServerState,
         mut session: Sessions,
         work: &Arc<[Decided]>,
         error: ReplicaError,
     ) -> TabletError {
-        let mut copied = None;
-        let (error, said) = match error {
+        let mut refused_copy = None;
+        let (error, server_failure) = match error {
             ReplicaError::Tablet(error) => (error, None),
             ReplicaError::Copy(copy) => {
                 let RefusedCopy { shape, failure, values } = *copy;
-                copied = Some((shape, values));
+                refused_copy = Some((shape, values));
                 (tablet_error(&failure, session.label(), session.role()), Some(failure))
             }
-            // The next session finds out where it is, and whose.
+            // The next session reads the current position and owner.
             ReplicaError::ProgressMoved => {
                 return TabletError::Indeterminate(
                     format!("{}: its progress is not where it was", session.label()).into(),
@@ -38,23 +38,23 @@ impl<S: Store> PostgresTablet<S> {
                 (tablet_error(&failure, session.label(), session.role()), Some(failure))
             }
         };
-        self.forget_shapes();
+        self.clear_table_cache();
         if session.roll_back().await.is_err() {
             return error;
         }
-        let answer = match (error, said, copied) {
-            (_, Some(failure), _) if !is_refusal(&failure) => self.not_refused(&mut session, &failure).await,
-            (TabletError::Refused(problem), Some(failure), Some((shape, values))) => {
-                let message = format!("a copy of table {} cannot be shown: {}", shape.quoted, problem.message);
+        let result = match (error, server_failure, refused_copy) {
+            (_, Some(failure), _) if !is_refusal(&failure) => self.describe_server_error(&mut session, &failure).await,
+            (TabletError::Refused(problem), Some(failure), Some((info, values))) => {
+                let message = format!("a copy of table {} cannot be shown: {}", info.quoted, problem.message);
                 let problem = problem.with_message(message);
                 let session = session.current_session();
                 let advised = match is_missing_label(&failure) {
-                    true => session.advise_labels(problem.clone().of_table(&shape.schema.name), values).await,
-                    false => remedy::advise(&mut session.sql, problem.clone(), &failure, &shape).await,
+                    true => session.advise_labels(problem.clone().with_table(&info.schema.name), values).await,
+                    false => remedy::advise(&mut session.sql, problem.clone(), &failure, &info).await,
                 };
                 TabletError::Refused(advised.unwrap_or(problem))
             }
-            // Also where the run could not even be prepared: a row that one of its transactions needs may be gone.
+            // This includes runs that could not even be prepared: a row that one of their transactions needs may have been deleted.
             (error @ TabletError::Refused(_), ..) => {
                 Box::pin(self.find_refused_write(server, &mut session, work, error)).await
             }
@@ -63,13 +63,13 @@ impl<S: Store> PostgresTablet<S> {
         if session.roll_back().await.is_ok() {
             server.session = Some(session);
         }
-        // With what was made meanwhile rolled back.
-        self.forget_shapes();
-        answer
+        // Any tables that were created in the meantime have been rolled back.
+        self.clear_table_cache();
+        result
     }
 
-    /// An error that no row is the cause of: with who holds the lock, or with the privileges that are missing.
-    async fn not_refused(&self, session: &mut Sessions, failure: &Failure) -> TabletError {
+    /// Describes an error that no row caused, adding the lock holders or the missing privileges.
+    async fn describe_server_error(&self, session: &mut Sessions, failure: &Failure) -> TabletError {
         let mut failure = failure.clone();
         if failure.code == "55P03"
             && let Ok(holders) = session.lock_holders().await
@@ -82,7 +82,7 @@ impl<S: Store> PostgresTablet<S> {
         };
         // The error does not name the table's schema.
         let tables: Vec<String> =
-            self.staging.learned().await.into_iter().flatten().map(|schema| schema.name).collect();
+            self.staging.known_schemas().await.into_iter().flatten().map(|schema| schema.name).collect();
         TabletError::Refused(remedy::advise_grants(&mut session.current_session().sql, problem.clone(), &tables).await)
     }
 }

@@ -1,5 +1,4 @@
-//! Finding the row that a server refuses: the refused decisions once more, one transaction at a time, and then ever fewer keys
-//! of it, each time under a savepoint, and nothing of it committed.
+//! Finds the row that a server refuses. The failed decisions are retried one transaction at a time, and the refused transaction's keys are then bisected. Each attempt runs under a savepoint, and none is committed.
 
 use super::group::{Group, GroupCommit};
 use super::run::Preparation;
@@ -10,7 +9,7 @@ use crate::tablet::engine::Cursor;
 use crate::tablet::postgres::checks::remedy;
 use crate::tablet::postgres::error::{NO_ROW, ReplicaError, SHARED_TRUNCATE, StatementError, is_refusal, tablet_error};
 use crate::tablet::postgres::rows::changes::{Changes, ColumnarRows};
-use crate::tablet::postgres::rows::coalesce::PutBy;
+use crate::tablet::postgres::rows::coalesce::KeyWriters;
 use crate::tablet::postgres::rows::narrow_columns;
 use crate::tablet::postgres::sessions::all_servers::Sessions;
 use crate::tablet::postgres::state::{PostgresTablet, RefusedTransaction, ServerState};
@@ -26,13 +25,13 @@ type TablePart = (TableId, SourceTabletId);
 
 /// A row that the server refuses.
 struct RefusedRow {
-    /// Empty where no single row is refused.
+    /// Empty if no single row is refused.
     key: String,
     refusal: StatementError,
-    /// With its table and its remedy, where they are known.
+    /// Includes the table and the remedy, if they are known.
     advice: Problem,
-    /// The part whose copy would bring a row that is missing.
-    lacks: Option<TablePart>,
+    /// If a row is missing: the table part whose copy would supply it.
+    missing_from: Option<TablePart>,
 }
 
 impl RefusedRow {
@@ -41,16 +40,16 @@ impl RefusedRow {
             (self, transaction.to_string());
         let skip = command("skip", &id);
         let row = if key.is_empty() { String::new() } else { format!(", row {key}") };
-        let what = format!("it refuses transaction {id}{row}: {}", failure.message);
+        let summary = format!("it refuses transaction {id}{row}: {}", failure.message);
         let details = Details { transaction: Some(id), ..advice.clone().into_details() };
         if failure.code == SHARED_TRUNCATE {
-            let problem = Problem::from(Details { kind: Kind::SharedTruncate, message: what, ..details });
+            let problem = Problem::from(Details { kind: Kind::SharedTruncate, message: summary, ..details });
             return problem
                 .with_remedy("skip it, and copy the table again")
                 .with_command(skip)
                 .with_recopy(&failure.origin.table);
         }
-        let message = format!("{what} (SQLSTATE {}), in the statement {statement}", failure.code);
+        let message = format!("{summary} (SQLSTATE {}), in the statement {statement}", failure.code);
         let problem = Problem::from(Details { message, ..details });
         match (&advice.remedy, &advice.sql) {
             (Some(remedy), Some(_)) => {
@@ -67,14 +66,13 @@ impl RefusedRow {
 }
 
 impl<S: Store> PostgresTablet<S> {
-    /// Finds what the server refuses among decisions that it has not applied: `whole` is what is known of all of them. Those
-    /// before the refused one's cut are applied on the way.
+    /// Finds the refused write among the decisions that the server has not applied, and applies those at earlier log positions. Returns `batch_error`, the error of all decisions together, if there is no more specific one.
     pub(crate) async fn find_refused_write(
         &self,
         server: &mut ServerState,
         session: &mut Sessions,
         work: &Arc<[Decided]>,
-        whole: TabletError,
+        batch_error: TabletError,
     ) -> TabletError {
         let from = work.partition_point(|decided| decided.position <= server.progress.position);
         let found = match self.first_refused(session, work, from).await {
@@ -83,16 +81,16 @@ impl<S: Store> PostgresTablet<S> {
             Err(ReplicaError::Server(refusal)) => {
                 return tablet_error(&refusal.failure, session.label(), session.role());
             }
-            Err(ReplicaError::ProgressMoved | ReplicaError::Copy(..)) => return whole,
+            Err(ReplicaError::ProgressMoved | ReplicaError::Copy(..)) => return batch_error,
         };
-        let Some((number, refused, lacks)) = found else { return whole };
-        // Everything before its cut is not to wait for it; what fails of that is told when it is tried again.
-        let before = work.partition_point(|decided| work.get(number).is_some_and(|at| decided.position < at.position));
+        let Some((index, refused, missing_from)) = found else { return batch_error };
+        // Decisions at earlier positions must not be blocked by it. If they fail, the retry reports that.
+        let before = work.partition_point(|decided| work.get(index).is_some_and(|at| decided.position < at.position));
         let _ = self.apply_before(server, session, work, from..before).await;
-        if let Some((table, stream)) = lacks {
-            return TabletError::LacksRow { stream, table, key: refused.key };
+        if let Some((table, stream)) = missing_from {
+            return TabletError::MissingRow { stream, table, key: refused.key };
         }
-        server.refused = Some(RefusedTransaction { number, work: Arc::clone(work) });
+        server.refused = Some(RefusedTransaction { index, work: Arc::clone(work) });
         TabletError::RefusedWrite(Box::new(refused))
     }
 
@@ -101,17 +99,17 @@ impl<S: Store> PostgresTablet<S> {
         server: &mut ServerState,
         session: &mut Sessions,
         work: &Arc<[Decided]>,
-        which: Range<usize>,
+        range: Range<usize>,
     ) -> Result<(), ReplicaError> {
-        let before = work.get(which.clone()).unwrap_or_default();
+        let before = work.get(range.clone()).unwrap_or_default();
         let Some(last) = before.last() else { return Ok(()) };
         let to = last.position;
-        let group = Group { work, at: Cursor::at(which.start), end: which.end, then: None, written: None };
+        let group = Group { work, at: Cursor::at(range.start), end: range.end, next_end: None, written: None };
         session.roll_back().await?;
-        let done = self.group(session, group, None, GroupCommit::of(server, to, &[])?, PutMode::Merge).await;
-        self.retry_with_replace(session, group, GroupCommit::of(server, to, &[])?, done).await?;
+        let done = self.commit_group(session, group, None, GroupCommit::new(server, to, &[])?, PutMode::Merge).await;
+        self.retry_with_replace(session, group, GroupCommit::new(server, to, &[])?, done).await?;
         server.progress.position = to;
-        server.unwritten = !self.options.synchronous_commit;
+        server.needs_sync = !self.options.synchronous_commit;
         self.note_applied(server, before);
         Ok(())
     }
@@ -122,89 +120,89 @@ impl<S: Store> PostgresTablet<S> {
         work: &Arc<[Decided]>,
         from: usize,
     ) -> Result<Option<(usize, RefusedWrite, Option<TablePart>)>, ReplicaError> {
-        session.text("BEGIN").await?;
-        session.first().ready_workers().await?;
-        for number in from..work.len() {
-            let Some(Decided { position, work: Work::Commit { transaction, .. } }) = work.get(number) else {
+        session.run_on_all("BEGIN").await?;
+        session.first().set_up_workers().await?;
+        for index in from..work.len() {
+            let Some(Decided { position, work: Work::Commit { transaction, .. } }) = work.get(index) else {
                 continue;
             };
-            session.text("SAVEPOINT whole").await?;
-            let Some((run, refusal)) = self.try_transaction(session, work, number).await? else {
-                session.text("RELEASE whole").await?;
+            session.run_on_all("SAVEPOINT whole").await?;
+            let Some((run, refusal)) = self.try_transaction(session, work, index).await? else {
+                session.run_on_all("RELEASE whole").await?;
                 continue;
             };
-            session.text("ROLLBACK TO whole").await?;
-            let found = self.find_key(session, work, number, run).await?;
+            session.run_on_all("ROLLBACK TO whole").await?;
+            let found = self.find_key(session, work, index, run).await?;
             let advice = session.label().problem(Kind::RowRefused, "");
-            let row = found.unwrap_or(RefusedRow { key: String::new(), refusal, advice, lacks: None });
-            let (problem, RefusedRow { key, lacks, .. }) = (row.problem(*transaction), row);
+            let row = found.unwrap_or(RefusedRow { key: String::new(), refusal, advice, missing_from: None });
+            let (problem, RefusedRow { key, missing_from: lacks, .. }) = (row.problem(*transaction), row);
             let refused = RefusedWrite { transaction: *transaction, position: *position, key, problem };
-            return Ok(Some((number, refused, lacks)));
+            return Ok(Some((index, refused, lacks)));
         }
         Ok(None)
     }
 
-    /// Carries one transaction to the server; where it is refused, the cursor of the run and how many keys that has.
+    /// Writes one transaction to the server. If it is refused, returns the refused run's cursor and key count, and the error.
     async fn try_transaction(
         &self,
         session: &mut Sessions,
         work: &Arc<[Decided]>,
-        number: usize,
+        index: usize,
     ) -> Result<Option<((Cursor, usize), StatementError)>, ReplicaError> {
-        let (mut at, mut put_by) = (Cursor::at(number), PutBy::default());
-        while at.decision == number {
-            let (changes, next, kept) = self.run_at(session, work, at, number, put_by, None).await?;
-            let keys = usize::try_from(changes.rows()).unwrap_or(usize::MAX);
-            if let Some(refusal) = session.refuses(changes).await? {
+        let (mut at, mut writers) = (Cursor::at(index), KeyWriters::default());
+        while at.decision == index {
+            let (changes, next, next_writers) = self.run_at(session, work, at, index, writers, None).await?;
+            let keys = usize::try_from(changes.row_count()).unwrap_or(usize::MAX);
+            if let Some(refusal) = session.try_changes(changes).await? {
                 return Ok(Some(((at, keys), refusal)));
             }
-            (at, put_by) = (next, kept);
+            (at, writers) = (next, next_writers);
         }
         Ok(None)
     }
 
-    /// Carries the keys of a refused run to the server, in their order: ever fewer at once, until one is refused by itself.
+    /// Writes the keys of a refused run to the server in order, halving the batch size until a single key is refused.
     async fn find_key(
         &self,
         session: &mut Sessions,
         work: &Arc<[Decided]>,
-        number: usize,
+        index: usize,
         (at, keys): (Cursor, usize),
     ) -> Result<Option<RefusedRow>, ReplicaError> {
-        let (mut from, mut many) = (0, keys.div_ceil(2));
+        let (mut from, mut batch_size) = (0, keys.div_ceil(2));
         while from < keys {
-            let few = from..from + many;
-            let (changes, ..) = self.run_at(session, work, at, number, PutBy::default(), Some(few)).await?;
-            let (first, values) = (changes.first_key(), (many == 1).then(|| values(&changes)));
-            let widened = if many == 1 { narrow_columns::widened(&changes) } else { String::new() };
-            let table = changes.changed().map(|table| (Arc::clone(&table.shape), changes.stream_of(table)));
-            session.text("SAVEPOINT few").await?;
-            match session.refuses(changes).await? {
+            let range = from..from + batch_size;
+            let (changes, ..) = self.run_at(session, work, at, index, KeyWriters::default(), Some(range)).await?;
+            let (first, values) = (changes.first_key(), (batch_size == 1).then(|| typed_values(&changes)));
+            let widening_sql = if batch_size == 1 { narrow_columns::widening_sql(&changes) } else { String::new() };
+            let table = changes.first_changed().map(|table| (Arc::clone(&table.info), changes.stream_of(table)));
+            session.run_on_all("SAVEPOINT few").await?;
+            match session.try_changes(changes).await? {
                 None => {
-                    session.text("RELEASE few").await?;
-                    from += many;
+                    session.run_on_all("RELEASE few").await?;
+                    from += batch_size;
                 }
-                Some(refusal) if many == 1 => {
-                    session.text("ROLLBACK TO few").await?;
-                    let (failure, mut lacks) = (&refusal.failure, None);
+                Some(refusal) if batch_size == 1 => {
+                    session.run_on_all("ROLLBACK TO few").await?;
+                    let (failure, mut missing_from) = (&refusal.failure, None);
                     let mut advice = session.label().problem(Kind::RowRefused, "");
-                    if let Some((shape, stream)) = table {
-                        advice = remedy::advise(&mut session.current_session().sql, advice, failure, &shape).await?;
-                        // What a trigger does to a row, it does to that of a copy, too.
-                        let comes = failure.code == NO_ROW && !shape.leaves_out;
-                        lacks = stream.filter(|_| comes).map(|stream| (shape.schema.table, stream));
+                    if let Some((info, stream)) = table {
+                        advice = remedy::advise(&mut session.current_session().sql, advice, failure, &info).await?;
+                        // A trigger that suppressed the row would also suppress it in a copy.
+                        let copy_would_help = failure.code == NO_ROW && !info.may_suppress_rows;
+                        missing_from = stream.filter(|_| copy_would_help).map(|stream| (info.schema.table, stream));
                     }
                     if let Some(values) = values.filter(|_| is_missing_label(failure)) {
                         advice = session.current_session().advise_labels(advice, values).await?;
                     }
-                    if narrow_columns::TOO_NARROW.contains(&&*failure.code) && !widened.is_empty() {
-                        advice = advice.with_remedy("the source has more room for the value").with_sql(widened);
+                    if narrow_columns::TOO_NARROW.contains(&&*failure.code) && !widening_sql.is_empty() {
+                        advice = advice.with_remedy("the source has more room for the value").with_sql(widening_sql);
                     }
-                    return Ok(first.map(|key| RefusedRow { key, refusal, advice, lacks }));
+                    return Ok(first.map(|key| RefusedRow { key, refusal, advice, missing_from }));
                 }
                 Some(_) => {
-                    session.text("ROLLBACK TO few").await?;
-                    many = many.div_ceil(2);
+                    session.run_on_all("ROLLBACK TO few").await?;
+                    batch_size = batch_size.div_ceil(2);
                 }
             }
         }
@@ -216,25 +214,25 @@ impl<S: Store> PostgresTablet<S> {
         session: &mut Sessions,
         work: &Arc<[Decided]>,
         at: Cursor,
-        number: usize,
-        put_by: PutBy,
+        index: usize,
+        writers: KeyWriters,
         only: Option<Range<usize>>,
-    ) -> Result<(Changes, Cursor, PutBy), ReplicaError> {
+    ) -> Result<(Changes, Cursor, KeyWriters), ReplicaError> {
         loop {
-            match self.build_run(work, at, number + 1, put_by.clone(), only.clone()).await? {
-                Preparation::Ready(run) => return Ok((run.changes, run.next, run.put_by)),
-                Preparation::Unknown(tables) => self.find_shapes(session, &tables, self.options.missing).await?,
+            match self.build_run(work, at, index + 1, writers.clone(), only.clone()).await? {
+                Preparation::Ready(run) => return Ok((run.changes, run.next, run.writers)),
+                Preparation::UnknownTables(tables) => self.look_up_tables(session, &tables, self.options.missing).await?,
             }
         }
     }
 }
 
 impl Sessions {
-    /// Carries a run to the server, and has it check what is deferred; what it said where it refuses a row.
-    async fn refuses(&mut self, changes: Changes) -> Result<Option<StatementError>, ReplicaError> {
-        let refused = match self.change(changes, PutMode::Replace).await {
+    /// Writes a run to the server and checks deferred constraints. Returns the error if a row is refused.
+    async fn try_changes(&mut self, changes: Changes) -> Result<Option<StatementError>, ReplicaError> {
+        let refused = match self.apply_changes(changes, PutMode::Replace).await {
             Ok(()) => {
-                let checked = self.text("SET CONSTRAINTS ALL IMMEDIATE").await;
+                let checked = self.run_on_all("SET CONSTRAINTS ALL IMMEDIATE").await;
                 checked.err().map(|failure| StatementError { failure, statement: "COMMIT".into() })
             }
             Err(refusal) => Some(refusal),
@@ -246,13 +244,13 @@ impl Sessions {
     }
 }
 
-/// Each value of a run that has one row, with the type that it is read as.
-fn values(changes: &Changes) -> (Vec<String>, Vec<String>) {
-    let rows = changes.tables.iter().chain(&changes.single).flat_map(|table| table.puts.iter().chain(&table.patches));
-    let of = |rows: &ColumnarRows| {
-        let cells = rows.places().zip(&rows.texts).filter_map(|(place, texts)| Some((place, texts.get(0)?.to_vec())));
-        let typed = |(place, text): (usize, Vec<u8>)| (rows.shape.columns[place].1.clone(), String::from_utf8(text));
-        cells.map(typed).filter_map(|(of, text)| Some((of, text.ok()?))).collect::<Vec<_>>()
+/// Returns the types and values of a single-row run.
+fn typed_values(changes: &Changes) -> (Vec<String>, Vec<String>) {
+    let rows = changes.tables.iter().chain(&changes.row_by_row).flat_map(|table| table.puts.iter().chain(&table.patches));
+    let values_of = |rows: &ColumnarRows| {
+        let cells = rows.column_indexes().zip(&rows.texts).filter_map(|(index, texts)| Some((index, texts.get(0)?.to_vec())));
+        let typed = |(index, text): (usize, Vec<u8>)| (rows.info.columns[index].1.clone(), String::from_utf8(text));
+        cells.map(typed).filter_map(|(type_name, text)| Some((type_name, text.ok()?))).collect::<Vec<_>>()
     };
-    rows.flat_map(of).unzip()
+    rows.flat_map(values_of).unzip()
 }

@@ -1,7 +1,6 @@
-//! Carrying decisions to the server: a group of whole transactions is one transaction of the server's.
+//! Applies decisions to the server: a group of complete source transactions becomes one server transaction.
 //!
-//! A group goes there in runs of bounded size. While the server works on one run, the next is read and prepared on the
-//! storage's thread.
+//! A group is sent in runs of bounded size. While the server executes one run, the next is read and prepared on the storage thread.
 
 use super::run::{Preparation, PreparedRun};
 use crate::coordinator::Decided;
@@ -10,11 +9,11 @@ use crate::record::{LogPosition, TransactionId};
 use crate::tablet::TabletError;
 use crate::tablet::engine::Cursor;
 use crate::tablet::postgres::error::ReplicaError;
-use crate::tablet::postgres::rows::coalesce::PutBy;
+use crate::tablet::postgres::rows::coalesce::KeyWriters;
 use crate::tablet::postgres::sessions::all_servers::Sessions;
 use crate::tablet::postgres::sessions::take_over::{Owner, ProgressRow};
 use crate::tablet::postgres::state::group_size::GroupSize;
-use crate::tablet::postgres::state::large_transactions::{EarlyWrites, WrittenBeginning};
+use crate::tablet::postgres::state::large_transactions::{EarlyWrites, WrittenPrefix};
 use crate::tablet::postgres::state::table_parts::PartSwitch;
 use crate::tablet::postgres::state::{PostgresTablet, ServerState};
 use crate::tablet::postgres::statements::change::PutMode;
@@ -23,28 +22,26 @@ use futures::future::OptionFuture;
 use std::sync::Arc;
 
 impl<S: Store> PostgresTablet<S> {
-    /// Applies a group as one transaction of the server's, which moves it on to `to`. `ready` is its first run, if that is
-    /// prepared already. Answers how many rows changed, and the first run of the group after it, which was prepared while the
-    /// server worked.
-    pub(crate) async fn group(
+    /// Applies a group as one server transaction, which advances the server to `to`. `ready` is the group's first run, if it is already prepared. Returns the number of changed rows, and the first run of the next group, which was prepared in the meantime.
+    pub(crate) async fn commit_group(
         &self,
         session: &mut Sessions,
-        Group { work, at, end, then, written }: Group<'_>,
+        Group { work, at, end, next_end: then, written }: Group<'_>,
         mut ready: Option<PreparedRun>,
-        step: GroupCommit,
-        puts: PutMode,
+        commit: GroupCommit,
+        put_mode: PutMode,
     ) -> Result<(u64, Option<PreparedRun>), ReplicaError> {
         if written.is_none() && session.have_triggers_changed().await? {
-            // Their tables are written to in another way.
-            self.forget_shapes();
+            // Tables with triggers are written differently.
+            self.clear_table_cache();
             ready = None;
         }
         let mut rows = 0;
         let mut run = match ready {
             Some(run) => run,
-            None => self.run_with_shapes(session, work, at, end, PutBy::default()).await?,
+            None => self.prepare_run(session, work, at, end, KeyWriters::default()).await?,
         };
-        let GroupCommit { owner, from: progress, to, parts, skipped } = step;
+        let GroupCommit { owner, from: progress, to, parts, skipped } = commit;
         let source_progress = self.source_progress(work.get(at.decision..end).unwrap_or_default());
         if !session.begin(&owner, progress, to, &source_progress).await? {
             session.roll_back().await?;
@@ -54,34 +51,34 @@ impl<S: Store> PostgresTablet<S> {
             self.note_written_tables(session, written).await?;
         }
         let ahead = loop {
-            let PreparedRun { changes, next, put_by } = run;
-            rows += changes.rows();
+            let PreparedRun { changes, next, writers: put_by } = run;
+            rows += changes.row_count();
             if next.decision >= end {
-                let then = then.map(|then| self.build_run(work, Cursor::at(end), then, PutBy::default(), None));
-                let (changed, ahead) = tokio::join!(session.change(changes, puts), OptionFuture::from(then));
+                let then = then.map(|then| self.build_run(work, Cursor::at(end), then, KeyWriters::default(), None));
+                let (changed, ahead) = tokio::join!(session.apply_changes(changes, put_mode), OptionFuture::from(then));
                 changed?;
                 break match ahead {
                     Some(Ok(Preparation::Ready(run))) => Some(run),
-                    // What it needs, or what is wrong with it, is found when its turn comes.
-                    Some(Ok(Preparation::Unknown(_)) | Err(_)) | None => None,
+                    // Its missing table information, or its error, is handled when the next group starts.
+                    Some(Ok(Preparation::UnknownTables(_)) | Err(_)) | None => None,
                 };
             }
-            let again = put_by.clone();
+            let retry_writers = put_by.clone();
             let (changed, built) =
-                tokio::join!(session.change(changes, puts), self.build_run(work, next, end, put_by, None));
+                tokio::join!(session.apply_changes(changes, put_mode), self.build_run(work, next, end, put_by, None));
             changed?;
             run = match built? {
                 Preparation::Ready(run) => run,
-                Preparation::Unknown(tables) => {
-                    self.find_shapes(session, &tables, self.options.missing).await?;
-                    self.run_with_shapes(session, work, next, end, again).await?
+                Preparation::UnknownTables(tables) => {
+                    self.look_up_tables(session, &tables, self.options.missing).await?;
+                    self.prepare_run(session, work, next, end, retry_writers).await?
                 }
             };
         };
-        if let Some(written) = written.filter(|written| written.behind_others) {
+        if let Some(written) = written.filter(|written| written.follows_other_streams) {
             written.refuse_shared(session).await?;
         }
-        self.show(session, parts, puts).await?;
+        self.swap_in_copies(session, parts, put_mode).await?;
         for (position, transaction, cause) in skipped {
             let position = i64::try_from(position.0).unwrap_or(i64::MAX);
             let note = "INSERT INTO untorn.skipped (position, transaction, cause) VALUES ($1, $2, $3)";
@@ -91,46 +88,46 @@ impl<S: Store> PostgresTablet<S> {
         Ok((rows, ahead))
     }
 
-    /// Has a group that two rows were in each other's way of done once more, with its keys deleted first.
+    /// Retries a group that failed with a uniqueness conflict, this time deleting its keys first.
     pub(crate) async fn retry_with_replace(
         &self,
         session: &mut Sessions,
         group: Group<'_>,
-        step: GroupCommit,
-        done: Result<(u64, Option<PreparedRun>), ReplicaError>,
+        commit: GroupCommit,
+        result: Result<(u64, Option<PreparedRun>), ReplicaError>,
     ) -> Result<(u64, Option<PreparedRun>), ReplicaError> {
-        let failure = match &done {
+        let failure = match &result {
             Err(ReplicaError::Server(refusal)) => Some(&refusal.failure),
             Err(ReplicaError::Copy(copy)) => Some(&copy.failure),
             _ => None,
         };
-        if !failure.is_some_and(is_unique) {
-            return done;
+        if !failure.is_some_and(is_unique_violation) {
+            return result;
         }
         session.roll_back().await?;
-        self.forget_shapes();
-        // Seldom, and nobody else's call is to keep room for it.
-        Box::pin(self.group(session, group, None, step, PutMode::Replace)).await
+        self.clear_table_cache();
+        // Boxed, so that this rare path does not enlarge every caller's future.
+        Box::pin(self.commit_group(session, group, None, commit, PutMode::Replace)).await
     }
 
-    /// Applies decisions in groups; what was applied before a failure stays so.
-    pub(crate) async fn groups(
+    /// Applies decisions in groups. The groups before a failure stay applied.
+    pub(crate) async fn apply_groups(
         &self,
         server: &mut ServerState,
         session: &mut Sessions,
         mut batch: DecisionBatch<'_>,
     ) -> Result<(), ReplicaError> {
-        let (mut from, mut ready, mut then) = (0, None, None);
+        let (mut from, mut ready, mut next_end) = (0, None, None);
         loop {
-            // What was prepared ahead was prepared up to there.
-            let planned = then.take().unwrap_or_else(|| batch.group_end(from, batch.parts, server.size));
+            // The run that was prepared ahead assumes this end.
+            let planned = next_end.take().unwrap_or_else(|| batch.group_end(from, batch.parts, server.group_size));
             let end = self.large_transactions.group_end(batch.work, from, planned);
-            let next = batch.next_group(from, end, server.size);
+            let next = batch.next_group(from, end, server.group_size);
             let ready_now = ready.take().filter(|_| end == planned);
             let (rows, ahead) = self.apply_group(server, session, &next, ready_now).await?;
-            server.size.learn(end - from, rows);
+            server.group_size.learn(end - from, rows);
             let has_changed = self.note_group(server, session, &next).await?;
-            (ready, then) = (ahead.filter(|_| !has_changed), next.group.then);
+            (ready, next_end) = (ahead.filter(|_| !has_changed), next.group.next_end);
             (from, batch.parts) = (end, next.later);
             if from >= batch.work.len() && batch.parts.is_empty() {
                 return Ok(());
@@ -138,7 +135,7 @@ impl<S: Store> PostgresTablet<S> {
         }
     }
 
-    /// Applies a group: all of it, or what is left where a session beside this one has written the beginning.
+    /// Applies a group: all of it, or the remainder if an early session has already written its beginning.
     async fn apply_group(
         &self,
         server: &mut ServerState,
@@ -146,68 +143,68 @@ impl<S: Store> PostgresTablet<S> {
         next: &NextGroup<'_>,
         ready: Option<PreparedRun>,
     ) -> Result<(u64, Option<PreparedRun>), ReplicaError> {
-        let NextGroup { group, to, shown, .. } = *next;
-        let is_whole = shown.is_empty() && !server.copying;
-        let done = match self.take_early_writes(is_whole, group.decisions()).await {
-            None => self.group(session, group, ready, GroupCommit::of(server, to, shown)?, PutMode::Merge).await,
-            Some(early) => self.rest_of_group(server, session, next, early).await,
+        let NextGroup { group, to, switches: shown, .. } = *next;
+        let is_without_copies = shown.is_empty() && !server.is_copying;
+        let done = match self.take_early_writes(is_without_copies, group.decisions()).await {
+            None => self.commit_group(session, group, ready, GroupCommit::new(server, to, shown)?, PutMode::Merge).await,
+            Some(early) => self.finish_early_group(server, session, next, early).await,
         };
-        self.retry_with_replace(session, group, GroupCommit::of(server, to, shown)?, done).await
+        self.retry_with_replace(session, group, GroupCommit::new(server, to, shown)?, done).await
     }
 
-    async fn rest_of_group(
+    async fn finish_early_group(
         &self,
         server: &mut ServerState,
         session: &mut Sessions,
         next: &NextGroup<'_>,
         EarlyWrites { session: mut early, written }: EarlyWrites,
     ) -> Result<(u64, Option<PreparedRun>), ReplicaError> {
-        let NextGroup { group, to, shown, .. } = *next;
-        let rest = Group { at: group.at.without(written.branch, written.chunks), written: Some(&written), ..group };
-        match self.group(&mut early, rest, None, GroupCommit::of(server, to, shown)?, PutMode::Merge).await {
-            // As if nothing had been written: this one's progress row says whether it came to nothing.
+        let NextGroup { group, to, switches: shown, .. } = *next;
+        let rest = Group { at: group.at.skipping(written.branch, written.last_chunk), written: Some(&written), ..group };
+        match self.commit_group(&mut early, rest, None, GroupCommit::new(server, to, shown)?, PutMode::Merge).await {
+            // Retry as if nothing had been written. The progress row shows whether the early transaction really did not commit.
             Err(ReplicaError::Server(_)) if early.roll_back().await.is_ok() => {
-                self.forget_shapes();
-                self.group(session, group, None, GroupCommit::of(server, to, shown)?, PutMode::Merge).await
+                self.clear_table_cache();
+                self.commit_group(session, group, None, GroupCommit::new(server, to, shown)?, PutMode::Merge).await
             }
-            // It may hold locks for a while, and whoever opens the owner's session anew ends it.
+            // The early session may hold locks for a while. Reopening the owner's session terminates it.
             Err(ReplicaError::Server(_)) => Err(ReplicaError::ProgressMoved),
             done => {
-                session.first().forget_known_tables();
+                session.first().clear_caches();
                 done
             }
         }
     }
 
-    /// The server has applied a group; whether what is known of its tables may have changed with it.
+    /// Records that the server has applied a group. Returns whether that may have changed the cached table information.
     async fn note_group(
         &self,
         server: &mut ServerState,
         session: &mut Sessions,
-        &NextGroup { group, to, shown, .. }: &NextGroup<'_>,
+        &NextGroup { group, to, switches: shown, .. }: &NextGroup<'_>,
     ) -> Result<bool, ReplicaError> {
         server.progress = ProgressRow { started: true, position: to };
-        server.unwritten = !self.options.synchronous_commit;
+        server.needs_sync = !self.options.synchronous_commit;
         let mut has_changed = false;
         if !shown.is_empty() {
-            self.find_hidden(to);
+            self.refresh_hidden_parts(to);
             self.large_transactions.clear();
-            if self.incomplete.note_shown_copies(shown) {
-                self.forget_shapes();
+            if self.incomplete.note_visible_copies(shown) {
+                self.clear_table_cache();
                 has_changed = true;
             }
             if !self.incomplete.emptied().is_empty() {
-                self.incomplete.find_emptied(&self.staging, session).await??;
-                self.forget_shapes();
+                self.incomplete.refresh_emptied(&self.staging, session).await??;
+                self.clear_table_cache();
                 has_changed = true;
             }
-            // The rows that went there are not needed here any more.
-            server.copied = Some(to);
+            // The staged rows of these copies are no longer needed.
+            server.copies_applied_at = Some(to);
         }
-        server.forget_skipped(to);
+        server.remove_recorded_skips(to);
         self.note_applied(server, group.decisions());
-        // The next session reads them if this one fails.
-        self.incomplete.find_overlaps(session).await?;
+        // If this fails, the next session reads them.
+        self.incomplete.refresh_overlaps(session).await?;
         Ok(has_changed)
     }
 }
@@ -216,38 +213,38 @@ impl<S: Store> PostgresTablet<S> {
 #[derive(Clone, Copy)]
 pub(crate) struct DecisionBatch<'a> {
     pub(crate) work: &'a Arc<[Decided]>,
-    /// What is seen otherwise from a place among them on, as far as that was not shown yet.
+    /// The part switches among these decisions that have not been applied yet.
     pub(crate) parts: &'a [PartSwitch],
-    /// How far it brings the server.
+    /// The position that the batch advances the server to.
     pub(crate) through: LogPosition,
 }
 
 impl<'a> DecisionBatch<'a> {
-    /// The group between two places, with the parts of tables that change there.
+    /// Returns the group of the decisions `from..end`, with the part switches that take effect with it.
     fn next_group(&self, from: usize, end: usize, size: GroupSize) -> NextGroup<'a> {
         let &Self { work, parts, through } = self;
-        // What is seen of a part changes with the last group before it.
+        // A part switch takes effect with the last group before it.
         let at = parts.first().map(|part| part.position);
         let at = at.filter(|at| work.get(end).is_none_or(|next| next.position > *at));
-        let (shown, later) = parts.split_at(at.map_or(0, |at| parts.partition_point(|part| part.position <= at)));
+        let (switches, later) = parts.split_at(at.map_or(0, |at| parts.partition_point(|part| part.position <= at)));
         let to = match at {
             _ if end == work.len() && later.is_empty() => through,
             Some(at) => at,
             None => work.get(end.saturating_sub(1)).map_or(through, |decided| decided.position),
         };
-        // What is hidden after a part is not known before.
-        let then = (end < work.len() && shown.is_empty()).then(|| self.group_end(end, later, size));
-        NextGroup { group: Group { work, at: Cursor::at(from), end, then, written: None }, to, shown, later }
+        // Which parts are hidden after a switch is not known in advance, so no run is prepared ahead.
+        let next_end = (end < work.len() && switches.is_empty()).then(|| self.group_end(end, later, size));
+        NextGroup { group: Group { work, at: Cursor::at(from), end, next_end, written: None }, to, switches, later }
     }
 
-    /// The decisions that a failure may come from: what comes after a copy is looked at once that is shown.
-    pub(crate) fn tried(&self, applied: LogPosition) -> Arc<[Decided]> {
+    /// Returns the decisions that may have caused a failure. Those after a pending part switch are examined only once it is applied.
+    pub(crate) fn attempted(&self, applied: LogPosition) -> Arc<[Decided]> {
         let next = self.parts.iter().find(|part| part.position > applied);
         let end = next.map_or(self.work.len(), |part| self.work.partition_point(|d| d.position <= part.position));
         if end < self.work.len() { self.work[..end].into() } else { Arc::clone(self.work) }
     }
 
-    /// Where the group from here on ends: not beyond the next of these parts.
+    /// Returns the end of the group that starts at `from`. It never extends past the next part switch.
     fn group_end(&self, from: usize, parts: &[PartSwitch], size: GroupSize) -> usize {
         let end = size.end(self.work, from);
         let before = |part: &PartSwitch| self.work.partition_point(|decided| decided.position <= part.position);
@@ -255,17 +252,17 @@ impl<'a> DecisionBatch<'a> {
     }
 }
 
-/// Decisions that become one transaction of the server's.
+/// Decisions that become one server transaction.
 #[derive(Clone, Copy)]
 pub(crate) struct Group<'a> {
     pub(crate) work: &'a Arc<[Decided]>,
     pub(crate) at: Cursor,
-    /// The first that is not of it.
+    /// The index of the first decision after the group.
     pub(crate) end: usize,
-    /// Where the group after it ends, if there is one.
-    pub(crate) then: Option<usize>,
-    /// What the session's open transaction has written of it already.
-    pub(crate) written: Option<&'a WrittenBeginning>,
+    /// The end of the following group, if there is one.
+    pub(crate) next_end: Option<usize>,
+    /// The beginning of the group that the session's open transaction has already written.
+    pub(crate) written: Option<&'a WrittenPrefix>,
 }
 
 impl Group<'_> {
@@ -274,38 +271,38 @@ impl Group<'_> {
     }
 }
 
-/// A group, and what comes with it.
+/// A group with its target position and its part switches.
 #[derive(Clone, Copy)]
 struct NextGroup<'a> {
     group: Group<'a>,
-    /// Where it moves the server to.
+    /// The position that the group advances the server to.
     to: LogPosition,
-    /// The parts of tables that are seen otherwise with it, and those after them.
-    shown: &'a [PartSwitch],
+    /// The part switches that take effect with the group. `later` has the remaining ones.
+    switches: &'a [PartSwitch],
     later: &'a [PartSwitch],
 }
 
-/// What a group is part of.
+/// What a group's transaction commits in addition to its rows.
 pub(crate) struct GroupCommit {
     pub(crate) owner: Owner,
-    /// Where the server is.
+    /// The server's current progress.
     pub(crate) from: ProgressRow,
-    /// Where the group moves it to.
+    /// The position that the group advances the server to.
     pub(crate) to: LogPosition,
-    /// What is seen otherwise with it.
+    /// The part switches that take effect with the group.
     pub(crate) parts: Vec<PartSwitch>,
-    /// Skips to be noted, as in [`ServerState`].
+    /// The skips to record, as in [`ServerState`].
     pub(crate) skipped: Vec<(LogPosition, TransactionId, String)>,
 }
 
 impl GroupCommit {
-    pub(crate) fn of(server: &ServerState, to: LogPosition, parts: &[PartSwitch]) -> Result<Self, TabletError> {
+    pub(crate) fn new(server: &ServerState, to: LogPosition, parts: &[PartSwitch]) -> Result<Self, TabletError> {
         let skipped = server.skipped.iter().filter(|(position, ..)| *position <= to).cloned().collect();
         Ok(Self { owner: server.owner()?, from: server.progress, to, parts: parts.to_vec(), skipped })
     }
 }
 
-/// Two rows that hold the same where only one may: perhaps only because one of them has not been moved out of the way.
-fn is_unique(failure: &Failure) -> bool {
+/// Whether a unique or exclusion constraint was violated, perhaps only because the conflicting row has not been updated yet.
+fn is_unique_violation(failure: &Failure) -> bool {
     matches!(failure.code.as_str(), "23505" | "23P01")
 }

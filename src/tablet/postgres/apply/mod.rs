@@ -1,16 +1,12 @@
-//! Carrying decisions to the servers.
+//! Applies decisions to the servers.
 //!
-//! [`batch`] takes what a call brings, [`group`] makes transactions of the server's of it, and [`run`] prepares their rows.
-//! [`large_transactions`] writes some of it before it is decided. [`forget`] deletes what is staged and not needed any more.
-//! [`source_progress`] says in the progress row how far the source servers are shown.
-//! [`before_first_cut`] takes the decisions while nobody reads the server. [`failed`] says what a failure comes to, and
-//! [`find_refused`] finds the row that a server refuses.
+//! [`batch`] handles the decisions of one call, [`group`] turns them into server transactions, and [`run`] prepares their rows. [`large_transactions`] writes some of them before they are decided. [`cleanup`] deletes staged records that are no longer needed. [`source_progress`] records in the progress row up to where each source server is visible. [`before_first_cut`] handles decisions while the server has no readers yet. [`failed`] handles failures, and [`find_refused`] finds the row that a server refuses.
 
 pub mod batch;
 mod before_first_cut;
 mod failed;
 mod find_refused;
-pub mod forget;
+pub mod cleanup;
 pub mod group;
 pub mod large_transactions;
 pub mod run;

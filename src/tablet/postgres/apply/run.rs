@@ -1,4 +1,4 @@
-//! Reading and preparing a run of staged writes, on the storage's thread.
+//! Reads and prepares a run of staged writes, on the storage thread.
 
 use crate::coordinator::{Decided, Work};
 use crate::limits::REPLICA_RUN_BYTES;
@@ -7,31 +7,31 @@ use crate::tablet::TabletError;
 use crate::tablet::engine::{Cursor, StagedWrites};
 use crate::tablet::postgres::error::ReplicaError;
 use crate::tablet::postgres::rows::changes::Changes;
-use crate::tablet::postgres::rows::coalesce::{NetEffect, PutBy, RunError};
+use crate::tablet::postgres::rows::coalesce::{NetEffect, KeyWriters, RunError};
 use crate::tablet::postgres::sessions::all_servers::Sessions;
 use crate::tablet::postgres::state::PostgresTablet;
 use crate::tablet::postgres::state::table_parts::TableParts;
-use crate::tablet::postgres::tables::shape::ShapeCache;
+use crate::tablet::postgres::tables::info::TableCache;
 use crate::tablet::store::Store;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// A run that is prepared, and where the next one begins.
+/// A prepared run, and the start of the next one.
 pub(crate) struct PreparedRun {
     pub(crate) changes: Changes,
     pub(crate) next: Cursor,
-    pub(crate) put_by: PutBy,
+    pub(crate) writers: KeyWriters,
 }
 
-/// What preparing a run came to.
+/// The result of preparing a run.
 pub(crate) enum Preparation {
     Ready(PreparedRun),
-    /// The shapes of these tables have to be found first; the same run again then.
-    Unknown(UnknownShapes),
+    /// These tables must be looked up first. Then the same run is prepared again.
+    UnknownTables(UncachedTables),
 }
 
-/// Whether a decision's transaction wrote here through several streams.
-fn several_streams(decided: &Decided) -> bool {
+/// Whether a decision's transaction wrote to this tablet through several streams.
+fn has_several_streams(decided: &Decided) -> bool {
     match &decided.work {
         Work::Commit { branches, .. } => {
             branches.iter().any(|branch| Some(branch.stream) != branches.first().map(|first| first.stream))
@@ -40,24 +40,24 @@ fn several_streams(decided: &Decided) -> bool {
     }
 }
 
-/// Tables and versions whose shapes have to be found.
-pub(crate) type UnknownShapes = Vec<(TableId, u32)>;
+/// The tables and schema versions that must be looked up on the server.
+pub(crate) type UncachedTables = Vec<(TableId, u32)>;
 
-/// What staged writes come to; see [`NetEffect::of`] and [`Changes::of`].
+/// Converts staged writes to changes; see [`NetEffect::from_writes`] and [`Changes::from_net_effect`].
 pub(crate) fn build_run(
     staged: &[StagedWrites<'_>],
-    shapes: &ShapeCache,
+    cache: &TableCache,
     several_and_hidden: (impl Fn(usize) -> bool, &TableParts),
-    put_by: &mut PutBy,
+    writers: &mut KeyWriters,
     only: Option<&Range<usize>>,
-) -> Result<Result<Changes, UnknownShapes>, TabletError> {
-    let changes = NetEffect::of(staged, shapes, several_and_hidden, put_by).and_then(|net| {
-        let unknown = net.unknown(shapes)?;
-        if unknown.is_empty() { Changes::of(&net, shapes, only) } else { Err(RunError::Unknown(unknown)) }
+) -> Result<Result<Changes, UncachedTables>, TabletError> {
+    let changes = NetEffect::from_writes(staged, cache, several_and_hidden, writers).and_then(|net| {
+        let unknown = net.unknown_tables(cache)?;
+        if unknown.is_empty() { Changes::from_net_effect(&net, cache, only) } else { Err(RunError::UnknownTables(unknown)) }
     });
     match changes {
         Ok(changes) => Ok(Ok(changes)),
-        Err(RunError::Unknown(tables)) => Ok(Err(tables)),
+        Err(RunError::UnknownTables(tables)) => Ok(Err(tables)),
         Err(RunError::Tablet(error)) => Err(error),
     }
 }
@@ -69,40 +69,40 @@ impl<S: Store> PostgresTablet<S> {
         work: &Arc<[Decided]>,
         at: Cursor,
         end: usize,
-        put_by: PutBy,
+        writers: KeyWriters,
         only: Option<Range<usize>>,
     ) -> Result<Preparation, TabletError> {
-        let shapes = Arc::clone(&self.shapes());
-        // A row that is carried out by itself takes much more room than its bytes.
-        let most = if shapes.values().any(|shape| shape.acts) { REPLICA_RUN_BYTES / 8 } else { REPLICA_RUN_BYTES };
-        let of = Arc::clone(work);
+        let cache = Arc::clone(&self.table_cache());
+        // A row that is executed individually takes much more memory than its stored size.
+        let max_bytes = if cache.values().any(|info| info.is_order_sensitive) { REPLICA_RUN_BYTES / 8 } else { REPLICA_RUN_BYTES };
+        let decisions = Arc::clone(work);
         let hidden = self.incomplete.hidden();
         let build_run = move |staged: &[StagedWrites<'_>]| {
-            let mut put_by = put_by;
-            let several = |decision: usize| of.get(decision).is_some_and(several_streams);
-            let changes = build_run(staged, &shapes, (several, &hidden), &mut put_by, only.as_ref())?;
-            Ok(changes.map(|changes| (changes, put_by)))
+            let mut writers = writers;
+            let is_multi_stream = |decision: usize| decisions.get(decision).is_some_and(has_several_streams);
+            let changes = build_run(staged, &cache, (is_multi_stream, &hidden), &mut writers, only.as_ref())?;
+            Ok(changes.map(|changes| (changes, writers)))
         };
-        let (built, next) = self.staging.staged(Arc::clone(work), at, end, most, build_run).await?;
+        let (built, next) = self.staging.read_staged(Arc::clone(work), at, end, max_bytes, build_run).await?;
         Ok(match built {
-            Ok((changes, put_by)) => Preparation::Ready(PreparedRun { changes, next, put_by }),
-            Err(unknown) => Preparation::Unknown(unknown),
+            Ok((changes, writers)) => Preparation::Ready(PreparedRun { changes, next, writers }),
+            Err(unknown) => Preparation::UnknownTables(unknown),
         })
     }
 
-    /// Prepares a run, finding the shapes that it needs.
-    pub(crate) async fn run_with_shapes(
+    /// Prepares a run, looking up the tables that it needs.
+    pub(crate) async fn prepare_run(
         &self,
         session: &mut Sessions,
         work: &Arc<[Decided]>,
         at: Cursor,
         end: usize,
-        put_by: PutBy,
+        writers: KeyWriters,
     ) -> Result<PreparedRun, ReplicaError> {
         loop {
-            match self.build_run(work, at, end, put_by.clone(), None).await? {
+            match self.build_run(work, at, end, writers.clone(), None).await? {
                 Preparation::Ready(run) => return Ok(run),
-                Preparation::Unknown(tables) => self.find_shapes(session, &tables, self.options.missing).await?,
+                Preparation::UnknownTables(tables) => self.look_up_tables(session, &tables, self.options.missing).await?,
             }
         }
     }

@@ -1,9 +1,6 @@
-//! How far the source servers' histories are shown, said in the progress row: so whoever has nothing but the replica can read
-//! up to which position of each source server it is complete.
+//! Records in the progress row up to where each source server is visible, so that a client with access only to the replica can tell up to which position of each source server it is complete.
 //!
-//! Under `release = "ordered"` a transaction is decided only when everything that ended before it in its stream is decided,
-//! and a branch's name is where its commit or PREPARE ended there. So of each stream the last branch that is shown says it,
-//! and nothing has to be asked for.
+//! Under `release = "ordered"`, a transaction is decided only after everything that ended before it in its stream, and a branch is identified by the end of its commit or PREPARE record. The last visible branch of each stream therefore gives the position, without querying the source.
 
 use crate::coordinator::{Decided, Work};
 use crate::record::SourceTabletId;
@@ -12,9 +9,9 @@ use crate::tablet::store::Store;
 use std::collections::BTreeMap;
 
 impl<S: Store> PostgresTablet<S> {
-    /// What these decisions bring the progress row's `streams` to: those that move, as JSON.
+    /// Returns the entries of the progress row's `streams` that these decisions advance, as JSON.
     pub(crate) fn source_progress(&self, work: &[Decided]) -> String {
-        let names = self.names.lock();
+        let names = self.stream_names.lock();
         source_progress(&names, work)
     }
 }
@@ -22,15 +19,15 @@ impl<S: Store> PostgresTablet<S> {
 fn source_progress(names: &StreamNames, work: &[Decided]) -> String {
     let mut ends: BTreeMap<SourceTabletId, u64> = BTreeMap::new();
     if !names.is_empty() {
-        let shown = work.iter().filter(|decided| matches!(decided.work, Work::Commit { .. }));
-        for branch in shown.flat_map(|decided| decided.work.branches()) {
+        let commits = work.iter().filter(|decided| matches!(decided.work, Work::Commit { .. }));
+        for branch in commits.flat_map(|decided| decided.work.branches()) {
             let end = ends.entry(branch.stream).or_default();
             *end = (*end).max(branch.opened.term);
         }
     }
     let lsn = |end: u64| format!("{:X}/{:X}", end >> 32, end & 0xFFFF_FFFF);
-    let moved = ends.into_iter().filter_map(|(stream, end)| Some((names.get(&stream)?.clone(), lsn(end).into())));
-    serde_json::Value::Object(moved.collect()).to_string()
+    let advanced = ends.into_iter().filter_map(|(stream, end)| Some((names.get(&stream)?.clone(), lsn(end).into())));
+    serde_json::Value::Object(advanced.collect()).to_string()
 }
 
 #[cfg(test)]
@@ -39,7 +36,7 @@ mod tests {
     use crate::record::{BranchId, HybridTime, LogPosition, OpId, TransactionId};
 
     #[test]
-    fn of_each_stream_the_last_branch_counts() {
+    fn the_last_committed_branch_of_each_stream_counts() {
         let decided = |branches: &[(u32, u64)], commit: bool| {
             let branch = |&(stream, end)| BranchId { stream: SourceTabletId(stream), opened: OpId::new(end, 1) };
             let branches = branches.iter().map(branch).collect();

@@ -1,38 +1,38 @@
-//! What `untorn check --connect` asks a Citus coordinator besides.
+//! The additional checks of `untorn check --connect` on a Citus coordinator.
 
 use crate::postgres::{Failure, Sql, citus_version};
 use crate::record::TableSchema;
 use crate::tablet::postgres::sessions::citus::is_distributed;
 use crate::tablet::postgres::tables::names::quoted;
 
-/// Citus 12 does not pass this grant on to its workers.
-const WORKERS_LACK_RIGHT: &str = "
+/// Returns the GRANT to run if a worker lacks it. Citus 12 does not propagate this grant to its workers.
+const MISSING_WORKER_GRANT: &str = "
     SELECT pg_catalog.format('SELECT run_command_on_workers(%L);',
                pg_catalog.format('GRANT SET ON PARAMETER session_replication_role TO %I', current_user))
     FROM pg_catalog.run_command_on_workers($$SELECT has_parameter_privilege('session_replication_role', 'SET')$$)
     WHERE result = 'f' LIMIT 1";
 
-/// What is the matter: whether it is a fault, its text, and the SQL that mends it.
+/// Returns the findings, each as: whether it is an error, its text, and the SQL that fixes it.
 pub(super) async fn findings(
     sql: &mut Sql,
     tables: &[TableSchema],
-    several: bool,
+    has_several_servers: bool,
 ) -> Result<Vec<(bool, String, String)>, Failure> {
     let mut found = Vec::new();
     if citus_version(sql).await?.is_none() {
         return Ok(found);
     }
-    if let Some(grant) = sql.text(WORKERS_LACK_RIGHT).await? {
+    if let Some(grant) = sql.text(MISSING_WORKER_GRANT).await? {
         found.push((true, "the role may not set session_replication_role at the Citus workers".to_owned(), grant));
     }
-    for table in tables.iter().filter(|table| several || table.columns.iter().all(|column| !column.key)) {
+    for table in tables.iter().filter(|table| has_several_servers || table.columns.iter().all(|column| !column.key)) {
         let name = quoted(&table.name);
         if is_distributed(sql, &name).await? {
-            let cause = match several {
+            let cause = match has_several_servers {
                 true => "Citus cannot prepare a transaction that writes to it; make this the only replica server",
                 false => "it has no key, so its first UPDATE or DELETE stops replication",
             };
-            found.push((several, format!("table {name} is distributed: {cause}"), String::new()));
+            found.push((has_several_servers, format!("table {name} is distributed: {cause}"), String::new()));
         }
     }
     Ok(found)

@@ -1,10 +1,10 @@
-//! What a server refuses: looked for before the start ([`check`]). `apply::find_refused` finds it when it has happened.
+//! Checks for what a server would refuse, before replication starts ([`check`]). `apply::find_refused` diagnoses a refusal after it has happened.
 //!
-//! [`given_up`] lets somebody skip a refused transaction. `rows::narrow_columns` and [`onward_publication`] know two causes.
+//! [`skip`] lets an operator skip a refused transaction. `rows::narrow_columns` and [`onward_publication`] diagnose two specific causes.
 
 pub mod check;
 mod citus;
-pub mod given_up;
+pub mod skip;
 pub mod onward_publication;
 pub mod remedy;
 mod schema;

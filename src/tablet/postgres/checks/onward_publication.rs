@@ -1,47 +1,42 @@
-//! The replica as the next one's source: a publication there may forbid what is replicated.
+//! Cascading replication: a publication on the replica may forbid the changes that untorn applies.
 
 use crate::postgres::{Failure, Sql};
 use crate::record::TableSchema;
 
-/// What the server says of a table whose publication asks for more than its replica identity has: it has none, or a column that
-/// the publication's list or filter needs is not of it.
-const FORBIDDEN: [&str; 2] = ["55000", "42P10"];
+/// The SQLSTATEs for a published table with an insufficient replica identity: it has none, or the publication's column list or row filter does not fit it.
+const REPLICA_IDENTITY_ERRORS: [&str; 2] = ["55000", "42P10"];
 
-/// The SQL that lets a publication of the server's allow a statement that it has forbidden.
+/// Returns the SQL that allows a statement which a publication on the server has forbidden.
 pub(crate) async fn remedy(sql: &mut Sql, failure: &Failure, quoted: &str) -> Result<Option<String>, Failure> {
-    if !FORBIDDEN.contains(&&*failure.code) || failure.origin.routine != "CheckCmdReplicaIdentity" {
+    if !REPLICA_IDENTITY_ERRORS.contains(&&*failure.code) || failure.origin.routine != "CheckCmdReplicaIdentity" {
         return Ok(None);
     }
-    // With a column list, the whole row would ask for still more.
-    let listed =
+    // With a column list, REPLICA IDENTITY FULL would require even more columns.
+    let has_column_list =
         "SELECT FROM pg_catalog.pg_publication_rel WHERE prrelid = pg_catalog.to_regclass($1) AND prattrs IS NOT NULL";
-    Ok(sql.query(listed, &[&quoted]).await?.is_empty().then(|| format!("ALTER TABLE {quoted} REPLICA IDENTITY FULL;")))
+    Ok(sql.query(has_column_list, &[&quoted]).await?.is_empty().then(|| format!("ALTER TABLE {quoted} REPLICA IDENTITY FULL;")))
 }
 
-/// Whether a publication of the server's refuses changes of a table: whether that is a fault, what it is, and the SQL against it.
-/// Nothing is changed, nor does the open transaction fail.
-///
-/// # Errors
-/// What else the server said.
-pub(crate) async fn refuses(
+/// Checks whether a publication on the server forbids changes to a table. Returns whether that is an error, its text, and the SQL that fixes it. Changes nothing, and does not abort the open transaction.
+pub(crate) async fn check(
     sql: &mut Sql,
     table: &TableSchema,
     quoted: &str,
-    rows: &str,
+    relation: &str,
 ) -> Result<Option<(bool, String, String)>, Failure> {
-    // Rows without a key are only inserted and deleted.
+    // Rows of a table without a key are only inserted and deleted.
     let has_key = table.columns.iter().any(|column| column.key);
     let column = table.columns.first().map(|column| crate::postgres::quote(&column.name)).unwrap_or_default();
     let change =
-        if has_key { format!("UPDATE {rows} AS t SET {column} = t.{column}") } else { format!("DELETE FROM {rows}") };
-    // The server looks at its publications when it plans to run a statement.
+        if has_key { format!("UPDATE {relation} AS t SET {column} = t.{column}") } else { format!("DELETE FROM {relation}") };
+    // The server checks its publications when it starts a statement, even under EXPLAIN.
     let planned = sql.text(&format!("SAVEPOINT planned; EXPLAIN {change}")).await;
     sql.text("ROLLBACK TO planned").await?;
     let Err(failure) = planned else { return Ok(None) };
-    if !FORBIDDEN.contains(&&*failure.code) {
+    if !REPLICA_IDENTITY_ERRORS.contains(&&*failure.code) {
         return Ok(None);
     }
-    let what = if has_key { "" } else { ", if the source deletes or updates any" };
-    let text = format!("a publication here refuses changes of rows of table {quoted}{what}: {}", failure.message);
+    let condition = if has_key { "" } else { ", if the source deletes or updates any" };
+    let text = format!("a publication here refuses changes of rows of table {quoted}{condition}: {}", failure.message);
     Ok(Some((has_key, text, remedy(sql, &failure, quoted).await?.unwrap_or_default())))
 }

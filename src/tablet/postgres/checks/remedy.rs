@@ -1,18 +1,16 @@
-//! What a replica server needs so that it takes the rows which it has refused. The source has accepted them, so a constraint
-//! that refuses them here is one that the source does not have, or does not apply to them.
+//! Remedies for rows that a replica server has refused. The source accepted them, so a constraint that refuses them on the replica does not exist on the source, or does not apply to them there.
 
 use super::onward_publication;
 use crate::postgres::{Failure, Sql, literal, quote};
 use crate::problem::{Details, Kind, Problem};
 use crate::tablet::postgres::error::{DISTRIBUTED_WITHOUT_KEY, NO_ROW};
-use crate::tablet::postgres::tables::catalogue::catalogued;
-use crate::tablet::postgres::tables::find::other_types;
+use crate::tablet::postgres::tables::catalog::read_table;
+use crate::tablet::postgres::tables::find::mismatched_types;
 use crate::tablet::postgres::tables::names::{alter_type, quoted};
-use crate::tablet::postgres::tables::shape::TableShape;
+use crate::tablet::postgres::tables::info::TableInfo;
 use std::collections::BTreeSet;
 
-/// A constraint or unique index by its table and name, or the one of a partitioned table that it was inherited from: the
-/// statement that drops it, and its columns.
+/// Looks up a constraint or unique index by table and name, or the one on a partitioned table that it is inherited from. Returns the statement that drops it, and its columns.
 const CONSTRAINT: &str = "
     WITH RECURSIVE up(constraint_oid, index_oid, depth) AS (
         SELECT (SELECT oid FROM pg_catalog.pg_constraint WHERE conrelid = $1::text::regclass AND conname = $2),
@@ -35,14 +33,14 @@ const CONSTRAINT: &str = "
     JOIN pg_catalog.pg_class c ON c.oid = coalesce(k.conrelid, index_oid) JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
     ORDER BY depth DESC LIMIT 1";
 
-/// Adds what can be told from the error and the catalog. The session must not be in a failed transaction.
+/// Adds a remedy to `problem`, derived from the error and the catalog. The session must not be in a failed transaction.
 pub(crate) async fn advise(
     sql: &mut Sql,
     problem: Problem,
     failure: &Failure,
-    shape: &TableShape,
+    info: &TableInfo,
 ) -> Result<Problem, Failure> {
-    let (problem, table, origin) = (problem.of_table(&shape.schema.name), &shape.quoted, &failure.origin);
+    let (problem, table, origin) = (problem.with_table(&info.schema.name), &info.quoted, &failure.origin);
     if let Some(fix) = onward_publication::remedy(sql, failure, table).await? {
         return Ok(problem.with_remedy("a publication of this server's asks for it").with_sql(fix));
     }
@@ -50,9 +48,9 @@ pub(crate) async fn advise(
         && let Some(row) = sql.query(CONSTRAINT, &[&constrained, &origin.constraint]).await?.first()
     {
         let columns: BTreeSet<&str> = row.get::<_, Vec<&str>>(1).into_iter().collect();
-        let key: BTreeSet<&str> = shape.key.iter().map(|&place| &*shape.schema.columns[place].name).collect();
+        let key: BTreeSet<&str> = info.key.iter().map(|&index| &*info.schema.columns[index].name).collect();
         return Ok(match &*failure.code {
-            "23505" if shape.leaves_out => problem.with_remedy("a trigger or rule here may have given the row another key, or another table"),
+            "23505" if info.may_suppress_rows => problem.with_remedy("a trigger or rule here may have given the row another key, or another table"),
             "23505" if columns == key && !key.is_empty() => problem.with_remedy(
                 "another source server has a row with the same key, or had one before it was removed: delete one of the two at \
                  its source, or the old one here",
@@ -65,17 +63,17 @@ pub(crate) async fn advise(
     }
     Ok(match &*failure.code {
         "23502" if !origin.column.is_empty() => {
-            let root = shape.part_of.last().map_or_else(|| table.clone(), |root| quoted(root));
+            let root = info.ancestors.last().map_or_else(|| table.clone(), |root| quoted(root));
             let fix = format!("ALTER TABLE {root} ALTER COLUMN {} DROP NOT NULL;", quote(&origin.column));
             problem.with_remedy("the source has no value for that column").with_sql(fix)
         }
-        "23514" if shape.parted && origin.constraint.is_empty() => {
-            let part = quoted(&format!("{}_default", shape.schema.name));
-            let fix = format!("CREATE TABLE {part} PARTITION OF {table} DEFAULT;");
+        "23514" if info.partitioned && origin.constraint.is_empty() => {
+            let partition = quoted(&format!("{}_default", info.schema.name));
+            let fix = format!("CREATE TABLE {partition} PARTITION OF {table} DEFAULT;");
             problem.with_remedy("none of its partitions takes the row").with_sql(fix)
         }
-        "23514" if origin.constraint.is_empty() && !shape.part_of.is_empty() => {
-            let fix = format!("ALTER TABLE {} DETACH PARTITION {table};", quoted(&shape.part_of[0]));
+        "23514" if origin.constraint.is_empty() && !info.ancestors.is_empty() => {
+            let fix = format!("ALTER TABLE {} DETACH PARTITION {table};", quoted(&info.ancestors[0]));
             problem.with_remedy("it is a partition with other bounds at the source, or none").with_sql(fix)
         }
         "22P02" if origin.routine == "record_in" => problem.with_remedy(
@@ -85,10 +83,10 @@ pub(crate) async fn advise(
             problem.with_remedy("the encoding of this database lacks a character; one with ENCODING 'UTF8' has all")
         }
         code if code.starts_with("22") => {
-            let held = catalogued(sql, table).await?;
+            let replica_table = read_table(sql, table).await?;
             let alter =
-                |(name, held, wanted): (String, String, String)| alter_type(table, (&name, &held), &quote(&wanted));
-            let fixes: Vec<String> = held.iter().flat_map(|held| other_types(&shape.schema, held)).map(alter).collect();
+                |(name, replica_type, source_type): (String, String, String)| alter_type(table, (&name, &replica_type), &quote(&source_type));
+            let fixes: Vec<String> = replica_table.iter().flat_map(|held| mismatched_types(&info.schema, held)).map(alter).collect();
             if fixes.is_empty() {
                 return Ok(problem);
             }
@@ -101,20 +99,20 @@ pub(crate) async fn advise(
     })
 }
 
-/// The problem of a table that has rows before its first copy.
-pub(crate) async fn not_empty(sql: &mut Sql, quoted: &str, rows: &str) -> Result<Problem, Failure> {
+/// Returns the problem for a table that already has rows before its first copy.
+pub(crate) async fn not_empty(sql: &mut Sql, quoted: &str, relation: &str) -> Result<Problem, Failure> {
     let referenced =
         "SELECT FROM pg_catalog.pg_constraint WHERE contype = 'f' AND confrelid = pg_catalog.to_regclass($1)";
     let fix = match sql.query(referenced, &[&quoted]).await?.is_empty() {
-        true => format!("TRUNCATE {rows};"),
-        // The server refuses to truncate a table that a foreign key points at.
-        false => format!("BEGIN; SET LOCAL session_replication_role = replica; DELETE FROM {rows}; COMMIT;"),
+        true => format!("TRUNCATE {relation};"),
+        // The server refuses to truncate a table that a foreign key references.
+        false => format!("BEGIN; SET LOCAL session_replication_role = replica; DELETE FROM {relation}; COMMIT;"),
     };
     let message = format!("table {quoted} holds rows already, and the initial copy brings all of them");
     Ok(Problem::new(Kind::TableNotEmpty, message).with_sql(fix))
 }
 
-/// Gives a problem of privileges the statements that grant what the role lacks on these tables, and on their schemas and types.
+/// Adds to a privilege problem the statements that grant what the role lacks on these tables, their schemas, and the schemas of their types.
 pub(crate) async fn advise_grants(sql: &mut Sql, problem: Problem, tables: &[String]) -> Problem {
     let query = "
         WITH t AS (SELECT c.oid, n.oid AS schema, n.nspname, c.relname
@@ -133,7 +131,7 @@ pub(crate) async fn advise_grants(sql: &mut Sql, problem: Problem, tables: &[Str
     let mut grants: Vec<&str> = rows.iter().map(|row| row.get(0)).collect();
     grants.dedup();
     match rows.first() {
-        Some(row) => problem.of_table(row.get::<_, &str>(1)).with_sql(grants.join("\n")),
+        Some(row) => problem.with_table(row.get::<_, &str>(1)).with_sql(grants.join("\n")),
         None => problem,
     }
 }

@@ -1,9 +1,8 @@
-//! Copies of tables: the first one, which nobody reads beside ([`first_cut`]), and those that are shown later ([`shown`]).
+//! Table copies: the initial one, before the replica has readers ([`first_cut`]), and later ones that are swapped in ([`swap_in`]).
 //!
-//! Two reasons for a copy that nobody asked for: rows that never came ([`missing_rows`]), and a crash that emptied a table
-//! ([`unlogged`]).
+//! Two situations trigger a copy automatically: rows that were never sent ([`missing_rows`]), and a crash that emptied a table ([`unlogged`]).
 
 pub mod first_cut;
 pub mod missing_rows;
-pub mod shown;
+pub mod swap_in;
 pub mod unlogged;

@@ -1,4 +1,4 @@
-//! Arrays as statements take them: a column of many rows in one parameter.
+//! Arrays as statement parameters: one parameter contains one column of many rows.
 
 use super::binary;
 use super::coalesce::RunError;
@@ -7,28 +7,28 @@ use bytes::BufMut;
 use bytes::BytesMut;
 use tokio_postgres::types::{IsNull, Kind, ToSql, Type, to_sql_checked};
 
-/// An array in the protocol's binary form; of texts, unless it is said otherwise.
+/// An array in the protocol's binary format. The default element type is `text`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Array {
-    of: Type,
+    element_type: Type,
     bytes: Vec<u8>,
     length: u32,
 }
 
-/// Where the array's header ends: dimensions, NULLs, element type, length, lower bound.
-const HEADER: usize = 20;
+/// The size of the array header: dimensions, NULL flag, element type, length and lower bound.
+const HEADER_BYTES: usize = 20;
 
 impl Default for Array {
     fn default() -> Self {
-        Self { of: Type::TEXT, bytes: vec![0; HEADER], length: 0 }
+        Self { element_type: Type::TEXT, bytes: vec![0; HEADER_BYTES], length: 0 }
     }
 }
 
 impl Array {
-    /// Adds a value as its type is written, or NULL.
+    /// Appends a value that is encoded in the element type's format, or NULL.
     ///
     /// # Errors
-    /// It is longer than PostgreSQL's protocol can say.
+    /// The value is too long for PostgreSQL's protocol.
     pub fn push(&mut self, text: Option<&[u8]>) -> Result<(), RunError> {
         match text {
             None => {
@@ -49,30 +49,29 @@ impl Array {
         Ok(())
     }
 
-    /// These texts as values of another type; `None` where one of them has no clear reading.
+    /// Converts an array of text to another element type. Returns `None` if any value cannot be converted unambiguously.
     #[must_use]
-    pub fn read_as(&self, of: Type) -> Option<Self> {
-        let (mut values, mut value) = (Self { of, ..Self::default() }, Vec::new());
+    pub fn convert_to(&self, element_type: Type) -> Option<Self> {
+        let (mut values, mut value) = (Self { element_type, ..Self::default() }, Vec::new());
         values.bytes.reserve(self.bytes.len());
         for text in self.cells() {
             value.clear();
             if let Some(text) = text {
-                binary::write(&values.of, text, &mut value)?;
+                binary::write(&values.element_type, text, &mut value)?;
             }
             values.push(text.map(|_| &value[..])).ok()?;
         }
         Some(values)
     }
 
-    /// What its values are.
     #[must_use]
-    pub fn of(&self) -> &Type {
-        &self.of
+    pub fn element_type(&self) -> &Type {
+        &self.element_type
     }
 
-    /// What it holds, in order, each as its type is written.
+    /// Iterates over the encoded values, in order.
     pub fn cells(&self) -> impl Iterator<Item = Option<&[u8]>> {
-        let mut rest = &self.bytes[HEADER..];
+        let mut rest = &self.bytes[HEADER_BYTES..];
         std::iter::from_fn(move || {
             let (length, tail) = rest.split_first_chunk::<4>()?;
             let length = i32::from_be_bytes(*length);
@@ -82,43 +81,43 @@ impl Array {
         })
     }
 
-    /// Whether one of them is NULL.
+    /// Whether any value is NULL.
     #[must_use]
     pub fn has_null(&self) -> bool {
         self.bytes[7] == 1
     }
 
-    /// One of them; for the rare row that is looked at again.
+    /// Returns one value. This takes linear time, so it is for occasional use.
     #[must_use]
-    pub fn get(&self, number: usize) -> Option<&[u8]> {
-        self.cells().nth(number).flatten()
+    pub fn get(&self, index: usize) -> Option<&[u8]> {
+        self.cells().nth(index).flatten()
     }
 }
 
 impl ToSql for Array {
-    /// Where a statement asks for one value it is the first.
-    fn to_sql(&self, wanted: &Type, out: &mut BytesMut) -> Result<IsNull, Box<dyn std::error::Error + Sync + Send>> {
-        if !matches!(wanted.kind(), Kind::Array(_)) {
+    /// If the statement expects a scalar, writes the first value.
+    fn to_sql(&self, expected: &Type, out: &mut BytesMut) -> Result<IsNull, Box<dyn std::error::Error + Sync + Send>> {
+        if !matches!(expected.kind(), Kind::Array(_)) {
             let Some(value) = self.get(0) else { return Ok(IsNull::Yes) };
             out.put_slice(value);
             return Ok(IsNull::No);
         }
         let dimensions = u32::from(self.length > 0);
-        // And for what follows it, which would make a large message grow to twice its size.
-        out.reserve(self.bytes.len() + self.bytes.len() / 16 + HEADER);
+        // Reserve space for the following data too, so that the buffer of a large message does not double in size.
+        out.reserve(self.bytes.len() + self.bytes.len() / 16 + HEADER_BYTES);
         out.put_u32(dimensions);
         out.put_slice(&self.bytes[4..8]);
-        out.put_u32(self.of.oid());
+        out.put_u32(self.element_type.oid());
         if dimensions > 0 {
             out.put_u32(self.length);
             out.put_u32(1);
-            out.put_slice(&self.bytes[HEADER..]);
+            out.put_slice(&self.bytes[HEADER_BYTES..]);
         }
         Ok(IsNull::No)
     }
 
-    fn accepts(of: &Type) -> bool {
-        matches!(of.kind(), Kind::Array(_) | Kind::Simple)
+    fn accepts(ty: &Type) -> bool {
+        matches!(ty.kind(), Kind::Array(_) | Kind::Simple)
     }
 
     to_sql_checked!();

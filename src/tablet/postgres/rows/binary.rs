@@ -1,9 +1,6 @@
-//! Values in the server's own form. Rows come and are kept as text; a server that is sent texts spends a tenth of an update, and a
-//! third of an insert, on reading them.
+//! Values in PostgreSQL's binary format. Rows arrive and are stored as text, but a server that receives text spends a tenth of an update, and a third of an insert, on parsing it.
 //!
-//! Only what has one clear reading is written here. Where a column holds anything else (`infinity`, a number that its type cannot hold),
-//! all of the run's texts of it go as they are, so that it is the server that says what is the matter.
-//! A COPY has one form for whole rows: there the other columns go as texts, too.
+//! Only values with an unambiguous meaning are converted. If a column contains anything else (`infinity`, a number that is out of range), the whole column is sent as text for that run, so that the server reports any error. COPY uses one format for all columns, so in that case the other columns are sent as text too.
 
 use crate::postgres::timestamp;
 use bytes::BufMut;
@@ -11,10 +8,10 @@ use tokio_postgres::types::Type;
 
 /// Decimal digits in one digit of PostgreSQL's `numeric`.
 const NUMERIC_DIGITS: usize = 4;
-/// Decimals that a `numeric` shows at most.
+/// The maximum scale of a `numeric`.
 const NUMERIC_SCALE_MAX: usize = 16_383;
 
-/// The type of a server's column, named as SQL takes it, if its values are written here.
+/// Returns the type with this quoted, qualified name, if this module can encode its values.
 #[must_use]
 pub fn type_of(quoted: &str) -> Option<Type> {
     Some(match quoted.strip_prefix("pg_catalog.")? {
@@ -35,7 +32,7 @@ pub fn type_of(quoted: &str) -> Option<Type> {
     })
 }
 
-/// Whether the text of a column's value is its binary form, too.
+/// Whether a type's text format is also its binary format.
 #[must_use]
 pub fn is_text(quoted: &str) -> bool {
     // Newer versions quote `json`.
@@ -43,11 +40,11 @@ pub fn is_text(quoted: &str) -> bool {
     matches!(quoted, "pg_catalog.text" | "pg_catalog.\"varchar\"" | "pg_catalog.bpchar") || json.contains(&quoted)
 }
 
-/// Writes a value of such a type from its text.
+/// Appends the binary format of a value, given its text. Returns `None` if it cannot be converted.
 #[must_use]
-pub fn write(of: &Type, text: &[u8], out: &mut Vec<u8>) -> Option<()> {
+pub fn write(ty: &Type, text: &[u8], out: &mut Vec<u8>) -> Option<()> {
     let text = std::str::from_utf8(text).ok()?;
-    match *of {
+    match *ty {
         Type::BOOL => out.put_u8(match text {
             "t" => 1,
             "f" => 0,
@@ -70,7 +67,7 @@ pub fn write(of: &Type, text: &[u8], out: &mut Vec<u8>) -> Option<()> {
             out.put_slice(text.as_bytes());
         }
         Type::DATE => out.put_i32(timestamp::date_number(text)?),
-        // One without its zone would be of the session's.
+        // The server would interpret a `timestamptz` without a zone in the session's time zone.
         Type::TIMESTAMP if !has_zone(text) => out.put_i64(timestamp::timestamp_number(text)?),
         Type::TIMESTAMPTZ if has_zone(text) => out.put_i64(timestamp::timestamp_number(text)?),
         _ => return None,
@@ -78,17 +75,17 @@ pub fn write(of: &Type, text: &[u8], out: &mut Vec<u8>) -> Option<()> {
     Some(())
 }
 
-/// What else is read as zero is too small for its type.
+/// Whether the text is a literal zero. Any other text that parses as zero has underflowed.
 fn is_zero(number: &str) -> bool {
     matches!(number, "0" | "-0")
 }
 
-/// Whether a zone follows, of which none begins before the end of `2000-01-01 00:00:00`.
+/// Whether a timestamp has a time zone. It cannot start before the end of `2000-01-01 00:00:00`.
 fn has_zone(timestamp: &str) -> bool {
     timestamp.get(19..).is_some_and(|rest| rest.contains(['+', '-']))
 }
 
-/// Pairs of hexadecimal digits.
+/// Decodes pairs of hexadecimal digits.
 fn hex(mut digits: impl Iterator<Item = u8>, out: &mut Vec<u8>) -> Option<()> {
     let value = |digit: u8| char::from(digit).to_digit(16);
     while let Some(high) = digits.next() {
@@ -97,24 +94,24 @@ fn hex(mut digits: impl Iterator<Item = u8>, out: &mut Vec<u8>) -> Option<()> {
     Some(())
 }
 
-/// `-12345.67` as the server keeps it: `1 2345.6700`, each a digit, with the first one's weight and the decimals that are shown.
+/// Encodes a `numeric`: `-12345.67` becomes the base-10000 digits `1 2345.6700`, with the weight of the first digit and the display scale.
 fn numeric(text: &str, out: &mut Vec<u8>) -> Option<()> {
     let (sign, text) = text.strip_prefix('-').map_or((0, text), |text| (0x4000, text));
-    let (whole, decimals) = text.split_once('.').unwrap_or((text, ""));
-    let whole = whole.trim_start_matches('0');
-    let is_plain = whole.bytes().chain(decimals.bytes()).all(|digit| digit.is_ascii_digit());
+    let (integer, decimals) = text.split_once('.').unwrap_or((text, ""));
+    let integer = integer.trim_start_matches('0');
+    let is_plain = integer.bytes().chain(decimals.bytes()).all(|digit| digit.is_ascii_digit());
     if !text.contains(|digit: char| digit.is_ascii_digit()) || !is_plain || decimals.len() > NUMERIC_SCALE_MAX {
         return None;
     }
-    let before = whole.len().div_ceil(NUMERIC_DIGITS);
-    let digits = before + decimals.len().div_ceil(NUMERIC_DIGITS);
+    let integer_digits = integer.len().div_ceil(NUMERIC_DIGITS);
+    let digits = integer_digits + decimals.len().div_ceil(NUMERIC_DIGITS);
     out.put_i16(i16::try_from(digits).ok()?);
-    out.put_i16(i16::try_from(before).ok()? - 1);
+    out.put_i16(i16::try_from(integer_digits).ok()? - 1);
     out.put_u16(sign);
     out.put_i16(i16::try_from(decimals.len()).ok()?);
-    let padding = (NUMERIC_DIGITS - whole.len() % NUMERIC_DIGITS) % NUMERIC_DIGITS;
+    let padding = (NUMERIC_DIGITS - integer.len() % NUMERIC_DIGITS) % NUMERIC_DIGITS;
     let zeros = std::iter::repeat(b'0');
-    let mut all = zeros.clone().take(padding).chain(whole.bytes()).chain(decimals.bytes()).chain(zeros);
+    let mut all = zeros.clone().take(padding).chain(integer.bytes()).chain(decimals.bytes()).chain(zeros);
     for _ in 0..digits {
         out.put_u16(all.by_ref().take(NUMERIC_DIGITS).fold(0, |digit, next| digit * 10 + u16::from(next - b'0')));
     }
@@ -125,15 +122,15 @@ fn numeric(text: &str, out: &mut Vec<u8>) -> Option<()> {
 mod tests {
     use super::*;
 
-    fn written(quoted: &str, text: &str) -> Option<String> {
+    fn encoded(quoted: &str, text: &str) -> Option<String> {
         let mut out = Vec::new();
         write(&type_of(quoted).unwrap(), text.as_bytes(), &mut out)?;
         Some(out.iter().map(|byte| format!("{byte:02x}")).collect())
     }
 
     #[test]
-    fn values_are_as_the_server_sends_them() {
-        // From PostgreSQL: SELECT int8send(-2), numeric_send(-12345.67), …; it drops a numeric's zeros at both ends itself.
+    fn values_match_the_server_encoding() {
+        // From PostgreSQL: SELECT int8send(-2), numeric_send(-12345.67), …; the server itself strips a numeric's leading and trailing zeros.
         let table = [
             ("bool", "t", "01"),
             ("int2", "-2", "fffe"),
@@ -152,12 +149,12 @@ mod tests {
             ("timestamptz", "2000-01-01 00:00:01+00", "00000000000f4240"),
         ];
         for (quoted, text, expected) in table {
-            assert_eq!(written(&format!("pg_catalog.{quoted}"), text).as_deref(), Some(expected), "{quoted} {text}");
+            assert_eq!(encoded(&format!("pg_catalog.{quoted}"), text).as_deref(), Some(expected), "{quoted} {text}");
         }
     }
 
     #[test]
-    fn what_has_no_clear_reading_is_left_to_the_server() {
+    fn ambiguous_values_are_left_to_the_server() {
         let table = [
             ("bool", "yes"),
             ("int2", "40000"),
@@ -175,7 +172,7 @@ mod tests {
             ("timestamptz", "2000-01-01 00:00:00"),
         ];
         for (quoted, text) in table {
-            assert_eq!(written(&format!("pg_catalog.{quoted}"), text), None, "{quoted} {text}");
+            assert_eq!(encoded(&format!("pg_catalog.{quoted}"), text), None, "{quoted} {text}");
         }
         assert_eq!((type_of("public.mood"), type_of("pg_catalog.text")), (None, None));
     }

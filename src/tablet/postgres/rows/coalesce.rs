@@ -1,20 +1,19 @@
-//! What a run of writes comes to: the last write of each key, pure. An order is only lost where nobody can see it,
-//! because the whole run becomes visible at one moment.
+//! Pure code that reduces a run of writes to the last write of each key. The lost ordering is not observable, because the whole run becomes visible atomically.
 
 use crate::record::{Key, SourceTabletId, TableId};
 use crate::tablet::TabletError;
 use crate::tablet::engine::StagedWrites;
 use crate::tablet::format::{StoredOp, StoredWrite};
-use crate::tablet::postgres::tables::shape::{ShapeCache, TableShape, newest};
+use crate::tablet::postgres::tables::info::{TableCache, TableInfo, newest};
 use indexmap::IndexMap;
 use rustc_hash::{FxBuildHasher, FxHashMap, FxHashSet};
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A row as it is stored, borrowed; see [`crate::record::Row`].
+/// A borrowed view of a stored row; see [`crate::record::Row`].
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize)]
 pub struct RowRef<'a> {
-    /// The version of its shape.
+    /// The schema version.
     pub version: u32,
     #[serde(borrow)]
     pub cells: Vec<CellRef<'a>>,
@@ -28,50 +27,50 @@ pub enum CellRef<'a> {
     Unchanged,
 }
 
-/// What becomes of one key.
+/// The net effect on one key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RowEffect<'a> {
-    /// The row is this: its stored bytes.
+    /// The new row, as its stored bytes.
     Put(&'a [u8]),
-    /// The row is this; some cells were taken from an earlier write of the run.
+    /// The new row, with some cells taken from an earlier write in the run.
     Merged(RowRef<'a>),
-    /// These cells of the row change, the unchanged ones stay.
+    /// A partial update: the cells that are marked as unchanged keep their values.
     Patch(RowRef<'a>),
-    /// The row is this; its unchanged cells are those that the server holds under another key, before the run.
+    /// The new row, whose unchanged cells are those that the server stored under another key before the run.
     Moved { row: RowRef<'a>, from: &'a [u8] },
-    /// The row is gone.
+    /// The row is deleted.
     Delete,
 }
 
-/// What becomes of one table.
+/// The net effect on one table.
 #[derive(Default)]
 pub struct TableEffect<'a> {
-    /// All its rows are gone first.
+    /// Whether all existing rows are deleted first.
     pub truncated: bool,
-    /// The streams that wrote to it.
+    /// The streams that wrote to the table.
     pub streams: BTreeSet<SourceTabletId>,
-    /// Its keys, in the order in which they came: mostly that of the server's index.
+    /// The keys in arrival order, which is usually the order of the server's index.
     pub keys: IndexMap<&'a [u8], RowEffect<'a>, FxBuildHasher>,
-    /// The indexes in `keys` of those whose first write is an INSERT, ascending: the server should not have them.
+    /// The ascending indexes in `keys` of the keys whose first write is an INSERT. They should not exist on the server.
     pub inserted: Vec<usize>,
-    /// A key that was inserted while an earlier write of the run had left a row under it.
+    /// A key that was inserted although an earlier write in the run had left a row under it.
     pub overlap: Option<&'a [u8]>,
-    /// Rows without a key that go: the key of their content, and a row that holds it.
+    /// The rows to delete from a table without a key: the key derived from their content, and a row with that content.
     pub removed: Vec<(&'a [u8], &'a [u8])>,
-    /// The version under which each stream writes its rows without a key.
+    /// The schema version with which each stream writes keyless rows.
     versions: FxHashMap<SourceTabletId, u32>,
 }
 
 impl<'a> TableEffect<'a> {
-    /// What becomes of the table by one write.
-    fn single(stream: SourceTabletId, write: &StoredWrite<'a>, shapes: &ShapeCache) -> Result<Self, RunError> {
+    /// Returns the effect of a single write.
+    fn from_write(stream: SourceTabletId, write: &StoredWrite<'a>, cache: &TableCache) -> Result<Self, RunError> {
         let mut table = Self::default();
-        table.apply(stream, write, shapes)?;
+        table.apply(stream, write, cache)?;
         Ok(table)
     }
 
-    /// One more write of the run.
-    fn apply(&mut self, stream: SourceTabletId, write: &StoredWrite<'a>, shapes: &ShapeCache) -> Result<(), RunError> {
+    /// Adds the next write of the run.
+    fn apply(&mut self, stream: SourceTabletId, write: &StoredWrite<'a>, cache: &TableCache) -> Result<(), RunError> {
         let key = write.key.0;
         match write.op {
             StoredOp::Put(row) => drop(self.keys.insert(key, RowEffect::Put(row.0))),
@@ -90,26 +89,26 @@ impl<'a> TableEffect<'a> {
             }
             StoredOp::Fill { row, from } => {
                 let from = from.map_or(key, |from| from.0);
-                self.apply_patch((stream, write.table), key, (row.0, from), shapes)?;
+                self.apply_patch((stream, write.table), key, (row.0, from), cache)?;
             }
         }
         Ok(())
     }
 
-    /// A row whose unchanged cells are those of an earlier write of the run, or else of the server's row.
+    /// Adds a row whose unchanged cells come from an earlier write in the run, or else from the server's row.
     fn apply_patch(
         &mut self,
         (stream, table): (SourceTabletId, TableId),
         key: &'a [u8],
         (bytes, from): (&'a [u8], &'a [u8]),
-        shapes: &ShapeCache,
+        cache: &TableCache,
     ) -> Result<(), RunError> {
-        let mut new = row(bytes)?;
+        let mut new = decode_row(bytes)?;
         let base = self.keys.get(from);
         if base == Some(&RowEffect::Delete) || base.is_none() && self.truncated {
-            return match newest(shapes, table) {
-                None => Err(RunError::Unknown(vec![(table, new.version)])),
-                Some(shape) if shape.may_lack_rows() => Ok(()),
+            return match newest(cache, table) {
+                None => Err(RunError::UnknownTables(vec![(table, new.version)])),
+                Some(info) if info.may_lack_rows() => Ok(()),
                 Some(_) => Err(RunError::Tablet(TabletError::Refused(format!(
                     "a write of stream {stream} to table {table} leaves cells unchanged, and the row {:?} that they are to be \
                      taken from is gone",
@@ -119,8 +118,8 @@ impl<'a> TableEffect<'a> {
         }
         let effect = match base.cloned() {
             Some(base) => {
-                if let Some(old) = base.leaves()? {
-                    fill(shapes, table, &mut new, &old)?;
+                if let Some(old) = base.resulting_row()? {
+                    fill(cache, table, &mut new, &old)?;
                 }
                 if from != key && matches!(base, RowEffect::Patch(_)) {
                     RowEffect::Moved { row: new.clone(), from }.with(new)
@@ -135,80 +134,76 @@ impl<'a> TableEffect<'a> {
         Ok(())
     }
 
-    /// Notes the version under which a stream writes a row without a key. Where it was another before, what was done under that
-    /// one is taken out.
+    /// Records the schema version with which a stream writes a keyless row. If the version has changed, takes out and returns the effect accumulated so far.
     fn change_version(&mut self, stream: SourceTabletId, write: &StoredWrite<'a>) -> Result<Option<Self>, RunError> {
         let (StoredOp::Put(row) | StoredOp::Remove(row)) = write.op else { return Ok(None) };
         if !Key::has_content(write.key.0) {
             return Ok(None);
         }
-        let now = version(row.0)?;
-        if self.versions.insert(stream, now).is_none_or(|before| before == now) {
+        let current = decode_version(row.0)?;
+        if self.versions.insert(stream, current).is_none_or(|before| before == current) {
             return Ok(None);
         }
         let altered = Self { versions: self.versions.clone(), ..Self::default() };
         Ok(Some(std::mem::replace(self, altered)))
     }
 
-    /// Whether it is one row that is put, under another key.
-    fn is_put_beside(&self, key: &[u8]) -> bool {
+    /// Whether the effect is exactly one put, under a key other than `key`.
+    fn is_put_of_other_key(&self, key: &[u8]) -> bool {
         let put = self.keys.first().filter(|_| self.keys.len() == 1);
         put.is_some_and(|(put, effect)| *put != key && matches!(effect, RowEffect::Put(_) | RowEffect::Moved { .. }))
     }
 
-    /// Rows that the run brings itself do not come, as many as it removes: which of several that hold the same is nobody's
-    /// business.
+    /// Cancels removals against rows that the same run adds. It does not matter which of several identical rows is removed.
     fn cancel_removed(&mut self) {
-        let mut brought: FxHashMap<&[u8], Vec<&[u8]>> = FxHashMap::default();
-        let wanted: FxHashSet<&[u8]> = self.removed.iter().map(|(content, _)| *content).collect();
-        for key in self.keys.keys().filter(|key| wanted.contains(Key::shared(key))) {
-            brought.entry(Key::shared(key)).or_default().push(key);
+        let mut added: FxHashMap<&[u8], Vec<&[u8]>> = FxHashMap::default();
+        let removed_contents: FxHashSet<&[u8]> = self.removed.iter().map(|(content, _)| *content).collect();
+        for key in self.keys.keys().filter(|key| removed_contents.contains(Key::routing_part(key))) {
+            added.entry(Key::routing_part(key)).or_default().push(key);
         }
-        self.removed.retain(|(content, _)| match brought.get_mut(content).and_then(Vec::pop) {
+        self.removed.retain(|(content, _)| match added.get_mut(content).and_then(Vec::pop) {
             Some(key) => self.keys.swap_remove(key).is_none(),
             None => true,
         });
     }
 }
 
-/// What a run of writes comes to, by table.
+/// The net effect of a run of writes, by table.
 #[derive(Default)]
 pub struct NetEffect<'a> {
     pub tables: BTreeMap<TableId, TableEffect<'a>>,
-    /// What is done to tables without a key before, in order: what their rows hold is said otherwise once they are altered.
+    /// Effects on keyless tables under earlier schema versions, applied first and in order. Once a table is altered, the content of its rows is encoded differently.
     pub before: Vec<(TableId, TableEffect<'a>)>,
-    /// What is done to tables whose triggers or rules count it: each write by itself, in order, behind all else. An update that
-    /// changes a key is one, with the end of the old one.
-    pub single: Vec<(TableId, TableEffect<'a>)>,
+    /// Effects on tables whose triggers or rules observe each change: one per write, in order, after everything else. An update that changes a key is one effect, which includes the delete of the old key.
+    pub row_by_row: Vec<(TableId, TableEffect<'a>)>,
 }
 
-/// Which keys a transaction of several streams has put and not deleted, while it goes on. Its streams come one after another, so
-/// such a row has moved there: what another stream wrote of it does not count.
+/// For the current multi-stream transaction: the keys that it has put and not deleted, each with the stream that put it. Its streams are processed one after another, and such a row has moved to that stream, so other streams' writes to the key are ignored.
 #[derive(Clone, Default, Debug)]
-pub struct PutBy {
+pub struct KeyWriters {
     decision: usize,
     keys: FxHashMap<(TableId, Key), SourceTabletId>,
 }
 
-impl PutBy {
-    /// Forgets the keys of the decision before.
+impl KeyWriters {
+    /// Starts a decision, discarding the keys of the previous one.
     fn begin(&mut self, decision: usize) {
         if self.decision != decision {
             *self = Self { decision, keys: FxHashMap::default() };
         }
     }
 
-    /// Notes a stream's write; whether it counts.
-    fn counts(&mut self, stream: SourceTabletId, write: &StoredWrite<'_>) -> bool {
-        let place = (write.table, Key(bytes::Bytes::copy_from_slice(write.key.0)));
+    /// Records a stream's write, and returns whether it takes effect.
+    fn record_write(&mut self, stream: SourceTabletId, write: &StoredWrite<'_>) -> bool {
+        let row_key = (write.table, Key(bytes::Bytes::copy_from_slice(write.key.0)));
         match write.op {
-            StoredOp::Delete if self.keys.get(&place).is_some_and(|by| *by != stream) => false,
+            StoredOp::Delete if self.keys.get(&row_key).is_some_and(|by| *by != stream) => false,
             StoredOp::Delete => {
-                self.keys.remove(&place);
+                self.keys.remove(&row_key);
                 true
             }
             StoredOp::Put(_) | StoredOp::Insert(_) | StoredOp::Fill { .. } => {
-                *self.keys.entry(place).or_insert(stream) == stream
+                *self.keys.entry(row_key).or_insert(stream) == stream
             }
             StoredOp::Truncate | StoredOp::Remove(_) => true,
         }
@@ -218,28 +213,28 @@ impl PutBy {
 /// Why a run cannot be prepared.
 #[derive(Debug)]
 pub enum RunError {
-    /// The shapes of these tables have to be found first.
-    Unknown(Vec<(TableId, u32)>),
-    /// The run is damaged, or asks for what cannot be.
+    /// These tables must be looked up first.
+    UnknownTables(Vec<(TableId, u32)>),
+    /// The run is corrupt, or contains an impossible write.
     Tablet(TabletError),
 }
 
-fn damaged(what: impl std::fmt::Display) -> RunError {
-    RunError::Tablet(TabletError::Poisoned(format!("a staged row is damaged: {what}")))
+fn corrupt(cause: impl std::fmt::Display) -> RunError {
+    RunError::Tablet(TabletError::Poisoned(format!("a staged row is damaged: {cause}")))
 }
 
-/// A stored row.
-pub fn row(bytes: &[u8]) -> Result<RowRef<'_>, RunError> {
-    postcard::from_bytes(bytes).map_err(damaged)
+/// Decodes a stored row.
+pub fn decode_row(bytes: &[u8]) -> Result<RowRef<'_>, RunError> {
+    postcard::from_bytes(bytes).map_err(corrupt)
 }
 
-/// Takes the unchanged cells of a row from an earlier one. Cells that the earlier one did not have either stay unchanged.
-fn fill<'a>(shapes: &ShapeCache, table: TableId, new: &mut RowRef<'a>, old: &RowRef<'a>) -> Result<(), RunError> {
-    let shape = |version: u32| shapes.get(&(table, version)).ok_or(RunError::Unknown(vec![(table, version)]));
-    let same = new.version == old.version;
-    let (new_shape, old_shape) = (shape(new.version)?, shape(old.version)?);
-    for (place, cell) in new.cells.iter_mut().enumerate().filter(|(_, cell)| **cell == CellRef::Unchanged) {
-        let from = if same { Some(place) } else { same_column(new_shape, place, old_shape) };
+/// Fills a row's unchanged cells from an earlier row. Cells that the earlier row lacks too remain unchanged.
+fn fill<'a>(cache: &TableCache, table: TableId, new: &mut RowRef<'a>, old: &RowRef<'a>) -> Result<(), RunError> {
+    let info_of = |version: u32| cache.get(&(table, version)).ok_or(RunError::UnknownTables(vec![(table, version)]));
+    let is_same_version = new.version == old.version;
+    let (new_info, old_info) = (info_of(new.version)?, info_of(old.version)?);
+    for (index, cell) in new.cells.iter_mut().enumerate().filter(|(_, cell)| **cell == CellRef::Unchanged) {
+        let from = if is_same_version { Some(index) } else { same_column(new_info, index, old_info) };
         if let Some(found) = from.and_then(|from| old.cells.get(from)) {
             *cell = *found;
         }
@@ -247,47 +242,46 @@ fn fill<'a>(shapes: &ShapeCache, table: TableId, new: &mut RowRef<'a>, old: &Row
     Ok(())
 }
 
-fn same_column(new: &TableShape, place: usize, old: &TableShape) -> Option<usize> {
-    let name = &new.schema.columns.get(place)?.name;
+fn same_column(new: &TableInfo, index: usize, old: &TableInfo) -> Option<usize> {
+    let name = &new.schema.columns.get(index)?.name;
     old.schema.columns.iter().position(|column| column.name == *name)
 }
 
 impl<'a> RowEffect<'a> {
-    /// The row that it leaves, where it is known whole or in part.
-    fn leaves(&self) -> Result<Option<RowRef<'a>>, RunError> {
+    /// The resulting row, if it is known completely or partially.
+    fn resulting_row(&self) -> Result<Option<RowRef<'a>>, RunError> {
         Ok(match self {
-            Self::Put(bytes) => Some(row(bytes)?),
+            Self::Put(bytes) => Some(decode_row(bytes)?),
             Self::Merged(row) | Self::Patch(row) | Self::Moved { row, .. } => Some(row.clone()),
             Self::Delete => None,
         })
     }
 
     fn with(self, row: RowRef<'a>) -> Self {
-        let whole = !row.cells.contains(&CellRef::Unchanged);
+        let is_complete = !row.cells.contains(&CellRef::Unchanged);
         match self {
-            Self::Moved { from, .. } if !whole => Self::Moved { row, from },
-            _ if whole => Self::Merged(row),
+            Self::Moved { from, .. } if !is_complete => Self::Moved { row, from },
+            _ if is_complete => Self::Merged(row),
             _ => Self::Patch(row),
         }
     }
 }
 
 impl<'a> NetEffect<'a> {
-    /// The net effect of staged writes, in order. `several` says of a decision whether its transaction has several
-    /// streams. Writes to parts of tables that are hidden count for nothing.
-    pub fn of(
+    /// Computes the net effect of staged writes, in order. `is_multi_stream` returns whether a decision's transaction has several streams. Writes to hidden table parts are ignored.
+    pub fn from_writes(
         staged: &[StagedWrites<'a>],
-        shapes: &ShapeCache,
-        (several, hidden): (impl Fn(usize) -> bool, &BTreeSet<(TableId, SourceTabletId)>),
-        put_by: &mut PutBy,
+        cache: &TableCache,
+        (is_multi_stream, hidden): (impl Fn(usize) -> bool, &BTreeSet<(TableId, SourceTabletId)>),
+        writers: &mut KeyWriters,
     ) -> Result<Self, RunError> {
         let mut net = Self::default();
-        let acting: BTreeSet<TableId> =
-            shapes.values().filter(|shape| shape.acts).map(|shape| shape.schema.table).collect();
+        let order_sensitive: BTreeSet<TableId> =
+            cache.values().filter(|info| info.is_order_sensitive).map(|shape| shape.schema.table).collect();
         for StagedWrites { decision, stream, writes } in staged {
-            let (several, first) = (several(*decision), net.single.len());
+            let (several, first) = (is_multi_stream(*decision), net.row_by_row.len());
             if several {
-                put_by.begin(*decision);
+                writers.begin(*decision);
             }
             for write in writes {
                 if hidden.contains(&(write.table, *stream)) {
@@ -300,18 +294,18 @@ impl<'a> NetEffect<'a> {
                 if !table.streams.contains(stream) {
                     table.streams.insert(*stream);
                 }
-                if several && !put_by.counts(*stream, write) {
+                if several && !writers.record_write(*stream, write) {
                     continue;
                 }
-                // A transaction of several servers may move a row: its delete is still to come then.
+                // A transaction on several source servers may move a row between them, so its delete may still follow.
                 let write = &match write.op {
                     StoredOp::Insert(row) if several => StoredWrite { op: StoredOp::Put(row), ..*write },
                     _ => *write,
                 };
-                if !acting.is_empty() && acting.contains(&write.table) {
-                    net.add_single(first, *stream, write, shapes)?;
+                if !order_sensitive.is_empty() && order_sensitive.contains(&write.table) {
+                    net.add_row_by_row(first, *stream, write, cache)?;
                 } else {
-                    table.apply(*stream, write, shapes)?;
+                    table.apply(*stream, write, cache)?;
                 }
             }
         }
@@ -320,51 +314,51 @@ impl<'a> NetEffect<'a> {
         Ok(net)
     }
 
-    /// Adds a write to those that are carried out one by one; `first` is where those of its decision and stream begin.
-    fn add_single(
+    /// Adds a write to those that are executed row by row. `first` is the index at which those of its decision and stream start.
+    fn add_row_by_row(
         &mut self,
         first: usize,
         stream: SourceTabletId,
         write: &StoredWrite<'a>,
-        shapes: &ShapeCache,
+        cache: &TableCache,
     ) -> Result<(), RunError> {
-        match (write.op, &mut self.single[first..]) {
-            (StoredOp::Delete, [.., (of, put)]) if *of == write.table && put.is_put_beside(write.key.0) => {
+        match (write.op, &mut self.row_by_row[first..]) {
+            (StoredOp::Delete, [.., (table, put)]) if *table == write.table && put.is_put_of_other_key(write.key.0) => {
                 put.keys.insert(write.key.0, RowEffect::Delete);
             }
-            _ => self.single.push((write.table, TableEffect::single(stream, write, shapes)?)),
+            _ => self.row_by_row.push((write.table, TableEffect::from_write(stream, write, cache)?)),
         }
         Ok(())
     }
 
-    /// What is done to each table, in order.
+    /// Iterates over the effects on the tables, in the order in which they are applied.
     pub fn in_order(&self) -> impl Iterator<Item = (TableId, &TableEffect<'a>)> {
         let before = self.before.iter().map(|(id, table)| (*id, table));
         before.chain(self.tables.iter().map(|(id, table)| (*id, table)))
     }
 
-    /// The tables and versions whose shapes are not known.
-    pub fn unknown(&self, shapes: &ShapeCache) -> Result<Vec<(TableId, u32)>, RunError> {
+    /// Returns the tables and schema versions that are not in the cache.
+    pub fn unknown_tables(&self, cache: &TableCache) -> Result<Vec<(TableId, u32)>, RunError> {
         let mut unknown = Vec::new();
-        let single = self.single.iter().map(|(id, table)| (*id, table));
+        let single = self.row_by_row.iter().map(|(id, table)| (*id, table));
         for (table, net) in self.in_order().chain(single) {
             let mut known = None;
-            let of_effects = net.keys.values().filter_map(|effect| match effect {
-                RowEffect::Put(bytes) => Some(version(bytes)),
+            let versions = net.keys.values().filter_map(|effect| match effect {
+                RowEffect::Put(bytes) => Some(decode_version(bytes)),
                 RowEffect::Merged(row) | RowEffect::Patch(row) | RowEffect::Moved { row, .. } => Some(Ok(row.version)),
                 RowEffect::Delete => None,
             });
-            for version in of_effects.chain(net.removed.iter().map(|(_, row)| version(row))) {
+            for version in versions.chain(net.removed.iter().map(|(_, row)| decode_version(row))) {
                 let version = version?;
                 if known != Some(version) {
                     known = Some(version);
-                    if !shapes.contains_key(&(table, version)) {
+                    if !cache.contains_key(&(table, version)) {
                         unknown.push((table, version));
                     }
                 }
             }
-            // Deletes and truncations fit any version.
-            if known.is_none() && !shapes.keys().any(|(known, _)| *known == table) {
+            // Deletes and truncations work with any version.
+            if known.is_none() && !cache.keys().any(|(known, _)| *known == table) {
                 unknown.push((table, 0));
             }
         }
@@ -374,9 +368,9 @@ impl<'a> NetEffect<'a> {
     }
 }
 
-/// The version of a stored row, without the rest.
-pub fn version(bytes: &[u8]) -> Result<u32, RunError> {
-    postcard::take_from_bytes(bytes).map(|(version, _)| version).map_err(damaged)
+/// Decodes only the schema version of a stored row.
+pub fn decode_version(bytes: &[u8]) -> Result<u32, RunError> {
+    postcard::take_from_bytes(bytes).map(|(version, _)| version).map_err(corrupt)
 }
 
 #[cfg(test)]
@@ -390,41 +384,41 @@ mod tests {
 
     const TABLE: TableId = TableId(1);
 
-    fn shapes() -> ShapeCache {
+    fn table_cache() -> TableCache {
         let column = |name: &str, key| Column { name: name.into(), type_name: "int8".into(), key };
         let columns = vec![column("id", true), column("a", false), column("b", false)];
         let schema = TableSchema { table: TABLE, name: "public.t".into(), version: 1, columns };
         let columns = ["id", "a", "b"].map(|name| (name.to_owned(), "pg_catalog.int8".to_owned())).into();
-        let (quoted, rows) = ("t".to_owned(), "ONLY t".to_owned());
-        let (key, equals) = (vec![0], vec![(String::new(), "=".to_owned())]);
-        let (exact, sharding) = (vec!["bigint".to_owned(); 3], Sharding::default());
+        let (quoted, relation_expr) = ("t".to_owned(), "ONLY t".to_owned());
+        let (key, key_operators) = (vec![0], vec![(String::new(), "=".to_owned())]);
+        let (exact_types, sharding) = (vec!["bigint".to_owned(); 3], Sharding::default());
         let (added, retyped) = (Vec::new(), Vec::new());
-        let (integer_key, other_unique) = (true, false);
-        let (acts, leaves_out, unlogged) = (false, false, false);
-        let shape = TableShape {
-            reads_others: false,
+        let (integer_key, has_other_unique) = (true, false);
+        let (is_order_sensitive, may_suppress_rows, unlogged) = (false, false, false);
+        let info = TableInfo {
+            has_check_functions: false,
             schema,
             quoted,
-            rows,
+            relation_expr,
             key,
-            equals,
+            key_operators,
             columns,
-            exact,
+            exact_types,
             added,
             retyped,
-            loose: Vec::new(),
+            ambiguous_keys: Vec::new(),
             integer_key,
-            other_unique,
-            parted: false,
-            acts,
-            leaves_out,
-            awaited: false,
+            has_other_unique,
+            partitioned: false,
+            is_order_sensitive,
+            may_suppress_rows,
+            awaits_copy: false,
             unlogged,
-            part_of: Vec::new(),
-            at_citus: false,
+            ancestors: Vec::new(),
+            has_citus: false,
             sharding,
         };
-        Arc::new(BTreeMap::from([((TABLE, 1), Arc::new(shape))]))
+        Arc::new(BTreeMap::from([((TABLE, 1), Arc::new(info))]))
     }
 
     fn row_of(cells: &[&'static str]) -> Vec<u8> {
@@ -439,7 +433,7 @@ mod tests {
         Key::from_columns([id.as_bytes()]).0.to_vec()
     }
 
-    /// What a run of `stream key row|delete|truncate [from]` comes to, one key a line.
+    /// Returns the net effect of a run of `stream key row|delete|truncate [from]`, one line per key.
     fn net(several: bool, writes: &[(u32, &str, &[&'static str], Option<&str>)]) -> Vec<String> {
         let stored: Vec<_> = writes
             .iter()
@@ -458,16 +452,16 @@ mod tests {
                 StagedWrites { decision: 0, stream: SourceTabletId(*stream), writes }
             })
             .collect();
-        let shapes = shapes();
-        let net = NetEffect::of(&staged, &shapes, (|_| several, &BTreeSet::new()), &mut PutBy::default()).unwrap();
-        Changes::of(&net, &shapes, None).unwrap();
+        let cache = table_cache();
+        let net = NetEffect::from_writes(&staged, &cache, (|_| several, &BTreeSet::new()), &mut KeyWriters::default()).unwrap();
+        Changes::from_net_effect(&net, &cache, None).unwrap();
         let table = &net.tables[&TABLE];
-        let mut told: Vec<String> = table
+        let mut lines: Vec<String> = table
             .keys
             .iter()
             .map(|(key, effect)| {
                 let key = Key(bytes::Bytes::copy_from_slice(key));
-                let cells = effect.leaves().unwrap().map_or_else(String::new, |row| {
+                let cells = effect.resulting_row().unwrap().map_or_else(String::new, |row| {
                     let text = |cell: &CellRef<'_>| match cell {
                         CellRef::Text(text) => String::from_utf8_lossy(text).into_owned(),
                         CellRef::Null => "null".into(),
@@ -484,15 +478,15 @@ mod tests {
                 format!("{key:?} {kind} {cells}").trim_end().to_owned()
             })
             .collect();
-        told.sort();
+        lines.sort();
         if table.truncated {
-            told.insert(0, "truncated".into());
+            lines.insert(0, "truncated".into());
         }
-        told
+        lines
     }
 
     fn row_has_unchanged(bytes: &[u8]) -> bool {
-        row(bytes).unwrap().cells.contains(&CellRef::Unchanged)
+        decode_row(bytes).unwrap().cells.contains(&CellRef::Unchanged)
     }
 
     #[test]
@@ -515,7 +509,7 @@ mod tests {
             (1, "1", &["1", "c", "-"], None),
             (1, "2", &["2", "x", "-"], None),
             (1, "2", &["2", "-", "y"], None),
-            // A key that changes: filled from the old one, in the run or at the server.
+            // A changed key: the row is filled from the old key, in the run or on the server.
             (1, "4", &["4", "-", "n"], Some("1")),
             (1, "1", &["delete"], None),
             (1, "5", &["5", "-", "n"], Some("9")),
@@ -552,8 +546,8 @@ mod tests {
             let writes = ops.iter().map(|&(key, op)| StoredWrite { table: TABLE, key: Raw(&keys[key]), op }).collect();
             let staged = [StagedWrites { decision: 0, stream: SourceTabletId(1), writes }];
             let net =
-                NetEffect::of(&staged, &shapes(), (|_| several, &BTreeSet::new()), &mut PutBy::default()).unwrap();
-            let table = Changes::of(&net, &shapes(), None).unwrap().tables.remove(0);
+                NetEffect::from_writes(&staged, &table_cache(), (|_| several, &BTreeSet::new()), &mut KeyWriters::default()).unwrap();
+            let table = Changes::from_net_effect(&net, &table_cache(), None).unwrap().tables.remove(0);
             let inserted = table.deletes.iter().chain(&table.puts).flat_map(|rows| rows.inserted.clone());
             (inserted.collect::<Vec<_>>(), table.overlap.is_some())
         };
@@ -569,24 +563,24 @@ mod tests {
         let (x, y) = (row_of(&["1", "x", "b"]), row_of(&["1", "y", "b"]));
         let cells = |text: &'static str| [Cell::Text(bytes::Bytes::from_static(text.as_bytes()))];
         let columns = [Column { name: "a".into(), type_name: "text".into(), key: false }];
-        let [of_x, of_y] = ["x", "y"].map(|text| Key::of_content("a", &columns, &cells(text)));
-        let keys = [of_x.at_place(7, 0), of_x.at_place(8, 0), of_y.at_place(9, 0)].map(|key| key.0);
+        let [x_key, y_key] = ["x", "y"].map(|text| Key::of_content("a", &columns, &cells(text)));
+        let keys = [x_key.with_origin(7, 0), x_key.with_origin(8, 0), y_key.with_origin(9, 0)].map(|key| key.0);
         let write = |key, op| StoredWrite { table: TABLE, key: Raw(key), op };
         let writes = vec![
             write(&keys[0], StoredOp::Put(Raw(&x))),
             write(&keys[2], StoredOp::Put(Raw(&y))),
-            write(&of_x.0, StoredOp::Remove(Raw(&x))),
-            write(&of_x.0, StoredOp::Remove(Raw(&x))),
-            write(&of_x.0, StoredOp::Remove(Raw(&x))),
+            write(&x_key.0, StoredOp::Remove(Raw(&x))),
+            write(&x_key.0, StoredOp::Remove(Raw(&x))),
+            write(&x_key.0, StoredOp::Remove(Raw(&x))),
             write(&keys[1], StoredOp::Put(Raw(&x))),
         ];
         let staged = [StagedWrites { decision: 0, stream: SourceTabletId(1), writes }];
-        let shapes = shapes();
-        let net = NetEffect::of(&staged, &shapes, (|_| false, &BTreeSet::new()), &mut PutBy::default()).unwrap();
+        let cache = table_cache();
+        let net = NetEffect::from_writes(&staged, &cache, (|_| false, &BTreeSet::new()), &mut KeyWriters::default()).unwrap();
         let table = &net.tables[&TABLE];
         assert_eq!((table.keys.len(), table.removed.len()), (1, 1), "two of them cancel each other out");
         assert!(table.keys.contains_key(&keys[2][..]));
-        let changes = Changes::of(&net, &shapes, None).unwrap();
-        assert_eq!((changes.rows(), changes.tables[0].removes[0].count), (2, 1));
+        let changes = Changes::from_net_effect(&net, &cache, None).unwrap();
+        assert_eq!((changes.row_count(), changes.tables[0].removes[0].count), (2, 1));
     }
 }

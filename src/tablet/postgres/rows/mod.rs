@@ -1,10 +1,10 @@
-//! What a run of staged writes comes to, pure: [`coalesce`] finds the last write of each key, and [`changes`] makes columns of it.
+//! Pure code that turns a run of staged writes into statement parameters: [`coalesce`] finds the last write of each key, and [`changes`] arranges the result in columns.
 //!
-//! A column is an [`mod@array`], of texts or in the server's [`binary`] form; [`copy_form`] is that of COPY.
+//! A column is an [`mod@array`] of values in text or [`binary`] format. [`copy_format`] has the formats of COPY.
 
 pub mod array;
 pub mod binary;
 pub mod changes;
 pub mod coalesce;
-pub mod copy_form;
+pub mod copy_format;
 pub mod narrow_columns;

@@ -1,4 +1,4 @@
-//! The servers of a replica, and which of them has which table.
+//! The servers of a replica, and the placement of tables on them.
 
 pub mod sharding;
 
@@ -7,12 +7,12 @@ use crate::record::{TableSchema, split_table_name, table_name};
 use crate::tablet::TabletError;
 use sharding::Sharding;
 
-/// What one server is to have.
+/// The tables that are placed on one server.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ServerTables {
-    /// Every table that is named nowhere.
+    /// All tables that are not listed elsewhere.
     Rest,
-    /// `schema.table`, or `schema.*`. Perhaps none: then it has only its part of sharded ones.
+    /// Names of the form `schema.table` or `schema.*`. If the list is empty, the server has only its shards of sharded tables.
     Named(Vec<String>),
 }
 
@@ -22,69 +22,68 @@ pub struct Sharded {
     /// `schema.table`, or `schema.*`.
     pub tables: Vec<String>,
     pub servers: Vec<usize>,
-    /// The lowest value of the first key column at each server but the first; none: by hash.
+    /// For each server but the first, the lowest value of the first key column. Empty means sharding by hash.
     pub from_keys: Vec<String>,
 }
 
-/// Which server is to have which table, as the configuration says.
+/// The configured placement of tables on servers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Placement {
-    /// Where the servers stand in the file.
+    /// The configuration key of the server list.
     pub key: String,
-    /// Name of each server, and its tables.
+    /// The name of each server, and its tables.
     pub servers: Vec<(String, ServerTables)>,
-    /// What several of them share.
+    /// The tables that are sharded over several servers.
     pub sharded: Vec<Sharded>,
 }
 
 /// A table that cannot be placed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{key}: {what}; {mend}")]
-pub struct Misplaced {
-    /// The dotted key of the configuration.
+#[error("{key}: {what}; {remedy}")]
+pub struct PlacementError {
+    /// The dotted configuration key.
     pub key: String,
     pub what: String,
-    /// How to mend it.
-    pub mend: String,
+    /// How to fix the error.
+    pub remedy: String,
 }
 
 impl Placement {
-    /// Where the rows of a table are to be: on the servers that name it, else on those that name its schema, else on the one
-    /// that has the rest.
-    pub fn of(&self, schema: &TableSchema) -> Result<Sharding, Misplaced> {
+    /// Returns where a table's rows belong: on the servers that list the table, otherwise on those that list its schema, otherwise on the server for all remaining tables.
+    pub fn sharding_of(&self, schema: &TableSchema) -> Result<Sharding, PlacementError> {
         let table = &schema.name;
-        let all = split_table_name(table).map(|(schema, _)| table_name(&schema, "*"));
-        for name in std::iter::once(table).chain(&all) {
-            let named = |(_, tables): &(String, ServerTables)| matches!(tables, ServerTables::Named(list) if list.contains(name));
-            if let Some(server) = self.servers.iter().position(named) {
-                return Ok(Sharding::whole(server));
+        let wildcard = split_table_name(table).map(|(schema, _)| table_name(&schema, "*"));
+        for name in std::iter::once(table).chain(&wildcard) {
+            let lists_table = |(_, tables): &(String, ServerTables)| matches!(tables, ServerTables::Named(list) if list.contains(name));
+            if let Some(server) = self.servers.iter().position(lists_table) {
+                return Ok(Sharding::unsharded(server));
             }
-            if let Some(number) = self.sharded.iter().position(|sharded| sharded.tables.contains(name)) {
-                return self.sharded(number, schema);
+            if let Some(index) = self.sharded.iter().position(|sharded| sharded.tables.contains(name)) {
+                return self.sharded(index, schema);
             }
         }
         let rest = self.servers.iter().position(|(_, tables)| *tables == ServerTables::Rest);
-        rest.map(Sharding::whole).ok_or_else(|| Misplaced {
+        rest.map(Sharding::unsharded).ok_or_else(|| PlacementError {
             key: self.key.clone(),
             what: format!("table {table} is placed on no server"),
-            mend: "name it in tables of one server, or leave that key out of one, which then has every other table"
+            remedy: "name it in tables of one server, or leave that key out of one, which then has every other table"
                 .into(),
         })
     }
 
-    fn sharded(&self, number: usize, schema: &TableSchema) -> Result<Sharding, Misplaced> {
-        let Sharded { servers, from_keys, .. } = &self.sharded[number];
+    fn sharded(&self, index: usize, schema: &TableSchema) -> Result<Sharding, PlacementError> {
+        let Sharded { servers, from_keys, .. } = &self.sharded[index];
         let name = |server: usize| self.servers.get(server).map(|(name, _)| (server, name.as_str()));
         let servers: Vec<(usize, &str)> = servers.iter().filter_map(|server| name(*server)).collect();
-        Sharding::sharded(schema, &servers, from_keys).map_err(|(what, mend)| {
+        Sharding::sharded(schema, &servers, from_keys).map_err(|(what, remedy)| {
             let keyless = schema.columns.iter().all(|column| !column.key);
-            let key = format!("replica.sharded[{number}].{}", if keyless { "tables" } else { "from_keys" });
-            Misplaced { key, what, mend: mend.into() }
+            let key = format!("replica.sharded[{index}].{}", if keyless { "tables" } else { "from_keys" });
+            PlacementError { key, what, remedy: remedy.into() }
         })
     }
 }
 
-/// The servers; at least one.
+/// The replica's servers. There is at least one.
 #[derive(Clone)]
 pub struct Servers {
     targets: Vec<Target>,
@@ -92,7 +91,7 @@ pub struct Servers {
 }
 
 impl Servers {
-    /// Servers in the placement's order.
+    /// `targets` must be in the same order as the placement's servers.
     #[must_use]
     pub fn new(targets: Vec<Target>, placement: Placement) -> Self {
         Self { targets, placement }
@@ -102,19 +101,19 @@ impl Servers {
         self.targets.iter()
     }
 
-    /// All of them, for people.
+    /// Returns a human-readable list of all servers.
     #[must_use]
     pub fn label(&self) -> String {
         let labels: Vec<String> = self.targets().map(|target| target.label().to_string()).collect();
         labels.join(" and ")
     }
 
-    /// Where the rows of a table are to be.
+    /// Returns where a table's rows belong.
     ///
     /// # Errors
-    /// It cannot be placed.
+    /// The table cannot be placed.
     pub fn sharding(&self, schema: &TableSchema) -> Result<Sharding, TabletError> {
-        self.placement.of(schema).map_err(|misplaced| TabletError::Refused(misplaced.to_string().into()))
+        self.placement.sharding_of(schema).map_err(|error| TabletError::Refused(error.to_string().into()))
     }
 }
 
@@ -129,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_is_where_it_is_named_then_where_its_schema_is_then_with_the_rest() {
+    fn placement_prefers_table_name_then_schema_then_the_rest() {
         let named = |tables: &[&str]| ServerTables::Named(tables.iter().map(|&table| table.to_owned()).collect());
         let sharded = |tables: &[&str], from_keys: &[&str]| Sharded {
             tables: tables.iter().map(|&table| table.to_owned()).collect(),
@@ -144,10 +143,10 @@ mod tests {
             sharded: vec![sharded(&["public.s", "sales.*"], &[]), sharded(&["x.y"], &["m"])],
         };
         let sharding = ["public.a", "public.b", "public.s", "sales.b", "sales.c", "other.c"]
-            .map(|table| placement.of(&schema(table)).unwrap().servers().to_vec());
+            .map(|table| placement.sharding_of(&schema(table)).unwrap().servers().to_vec());
         assert_eq!(sharding, [vec![0], vec![1], vec![1, 2], vec![1], vec![1, 2], vec![2]]);
-        assert_eq!(placement.of(&schema("x.y")).unwrap_err().key, "replica.sharded[1].from_keys");
+        assert_eq!(placement.sharding_of(&schema("x.y")).unwrap_err().key, "replica.sharded[1].from_keys");
         placement.servers.pop();
-        assert_eq!(placement.of(&schema("other.c")).unwrap_err().key, "replica.servers");
+        assert_eq!(placement.sharding_of(&schema("other.c")).unwrap_err().key, "replica.servers");
     }
 }

@@ -1,19 +1,16 @@
-//! Where a table's rows are, pure: all on one server, or sharded over several by the first column of their key.
+//! Pure code that locates a table's rows: all on one server, or sharded over several by the first key column.
 //!
-//! Whoever reads a sharded table has to know which server to ask. So the rule takes nothing but that column's text, and is one
-//! that people can write down in SQL: of `n` servers the one whose number is the first 32 bits of the text's SHA-256, modulo
-//! `n`; or the last one whose first value is at or below the column's. Tables that are sharded alike over the same servers keep
-//! rows with equal first columns together, so that joins over it work on each server.
+//! A client of a sharded table must know which server to query. The rule therefore depends only on that column's text, and can be expressed in SQL. With `n` servers, a row is on the server whose index is the first 32 bits of the text's SHA-256 modulo `n`, or on the last server whose lower bound is at or below the value. Tables that are sharded identically over the same servers keep rows with equal first columns together, so joins on that column work on each server.
 
 use crate::record::TableSchema;
 use sha2::{Digest, Sha256};
 
 /// Types whose values compare as numbers.
-const NUMBERS: [&str; 3] = ["int2", "int4", "int8"];
-/// Types whose texts compare, byte by byte, as their values do; texts themselves as under COLLATE "C".
-const TEXTS: [&str; 7] = ["text", "varchar", "bpchar", "uuid", "date", "timestamp", "timestamptz"];
+const INTEGER_TYPES: [&str; 3] = ["int2", "int4", "int8"];
+/// Types whose text form sorts bytewise in the same order as their values. Strings sort as under COLLATE "C".
+const TEXT_ORDERED_TYPES: [&str; 7] = ["text", "varchar", "bpchar", "uuid", "date", "timestamp", "timestamptz"];
 
-/// Where the rows of one table are.
+/// The distribution of one table's rows over the servers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Sharding {
     servers: Vec<usize>,
@@ -23,33 +20,32 @@ pub struct Sharding {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum ShardRule {
-    /// There is one server.
-    Nothing,
+    /// The table is on one server.
+    Unsharded,
     Hash,
-    /// The lowest value of each server but the first.
-    Numbers(Vec<i64>),
-    /// The same, of texts.
-    Texts(Vec<String>),
+    /// Integer ranges: the lower bound of each server but the first.
+    IntegerRanges(Vec<i64>),
+    /// Text ranges: the lower bound of each server but the first.
+    TextRanges(Vec<String>),
 }
 
 impl Default for Sharding {
     fn default() -> Self {
-        Self::whole(0)
+        Self::unsharded(0)
     }
 }
 
 impl Sharding {
-    /// All rows on one server.
+    /// Places all rows on one server.
     #[must_use]
-    pub fn whole(server: usize) -> Self {
-        Self { servers: vec![server], by: ShardRule::Nothing, rule: None }
+    pub fn unsharded(server: usize) -> Self {
+        Self { servers: vec![server], by: ShardRule::Unsharded, rule: None }
     }
 
-    /// Rows on several servers, each with its number and name: by the lowest value of each but the first, or by hash where none
-    /// is given.
+    /// Shards rows over several servers, each given by index and name: by range, with the lower bound of each server but the first in `from_keys`, or by hash if that is empty.
     ///
     /// # Errors
-    /// Why the table cannot be sharded so, and how to mend it.
+    /// Why the table cannot be sharded this way, and how to fix it.
     pub fn sharded(
         schema: &TableSchema,
         servers: &[(usize, &str)],
@@ -57,82 +53,82 @@ impl Sharding {
     ) -> Result<Self, (String, &'static str)> {
         let name = &schema.name;
         let Some(column) = schema.columns.iter().find(|column| column.key) else {
-            let what = format!("table {name} has no primary key, by which its rows could be sharded");
-            return Err((what, "name it in tables of one server"));
+            let message = format!("table {name} has no primary key, by which its rows could be sharded");
+            return Err((message, "name it in tables of one server"));
         };
         let (key, type_name) = (&column.name, column.type_name.as_str());
         let by = if from_keys.is_empty() {
             ShardRule::Hash
-        } else if NUMBERS.contains(&type_name) {
+        } else if INTEGER_TYPES.contains(&type_name) {
             let numbers: Result<Vec<i64>, _> = from_keys.iter().map(|from| from.parse()).collect();
-            ShardRule::Numbers(numbers.map_err(|_| {
-                let what =
+            ShardRule::IntegerRanges(numbers.map_err(|_| {
+                let message =
                     format!("{from_keys:?} are not all whole numbers, as {key} ({type_name}) of table {name} is");
-                (what, "write values of that column")
+                (message, "write values of that column")
             })?)
-        } else if TEXTS.contains(&type_name) {
-            ShardRule::Texts(from_keys.to_vec())
+        } else if TEXT_ORDERED_TYPES.contains(&type_name) {
+            ShardRule::TextRanges(from_keys.to_vec())
         } else {
-            let what = format!("{key} of table {name} is of type {type_name}, which is not cut by ranges");
-            return Err((what, "leave from_keys out: it is sharded by hash then"));
+            let message = format!("{key} of table {name} is of type {type_name}, which is not cut by ranges");
+            return Err((message, "leave from_keys out: it is sharded by hash then"));
         };
-        let rises = match &by {
-            ShardRule::Numbers(from) => from.is_sorted_by(|a, b| a < b),
-            ShardRule::Texts(from) => from.is_sorted_by(|a, b| a < b),
-            ShardRule::Nothing | ShardRule::Hash => true,
+        let is_ascending = match &by {
+            ShardRule::IntegerRanges(from) => from.is_sorted_by(|a, b| a < b),
+            ShardRule::TextRanges(from) => from.is_sorted_by(|a, b| a < b),
+            ShardRule::Unsharded | ShardRule::Hash => true,
         };
-        if !rises {
-            let what = format!("{from_keys:?} do not rise as values of {key} ({type_name}) of table {name}");
-            return Err((what, "order them; texts compare byte by byte, as under COLLATE \"C\""));
+        if !is_ascending {
+            let message = format!("{from_keys:?} do not rise as values of {key} ({type_name}) of table {name}");
+            return Err((message, "order them; texts compare byte by byte, as under COLLATE \"C\""));
         }
         let names: Vec<&str> = servers.iter().map(|(_, name)| *name).collect();
         let rule = if from_keys.is_empty() {
             format!("by hash over {}", names.join(", "))
         } else {
             let later = names.iter().skip(1).zip(from_keys).map(|(name, from)| format!(", from {from} on {name}"));
-            let kind = if matches!(by, ShardRule::Numbers(_)) { "number" } else { "text" };
+            let kind = if matches!(by, ShardRule::IntegerRanges(_)) { "number" } else { "text" };
             format!("by {kind}: {}{}", names.first().unwrap_or(&""), later.collect::<String>())
         };
-        Ok(Self { servers: servers.iter().map(|(number, _)| *number).collect(), by, rule: Some(rule) })
+        Ok(Self { servers: servers.iter().map(|(index, _)| *index).collect(), by, rule: Some(rule) })
     }
 
-    /// The numbers of the servers that have rows of it.
+    /// The indexes of the servers that store the table's rows.
     #[must_use]
     pub fn servers(&self) -> &[usize] {
         &self.servers
     }
 
-    /// How it is sharded, for people, and to know it again.
+    /// A human-readable description of the sharding rule. It is also stored, to detect a changed rule.
     #[must_use]
     pub fn rule(&self) -> Option<&str> {
         self.rule.as_deref()
     }
 
-    /// The place among [`Self::servers`] of the row with this encoded key.
+    /// Returns the index in [`Self::servers`] for the row with this encoded key.
     #[must_use]
-    pub fn of(&self, key: &[u8]) -> usize {
-        if self.by == ShardRule::Nothing {
+    pub fn shard_of_key(&self, key: &[u8]) -> usize {
+        if self.by == ShardRule::Unsharded {
             return 0;
         }
-        // No text has zero bytes, and one ends the first column.
-        self.of_first(memchr::memchr(0, key).map_or(key, |end| &key[..end]))
+        // Text never contains a zero byte, and one terminates the first column.
+        self.shard_of_value(memchr::memchr(0, key).map_or(key, |end| &key[..end]))
     }
 
-    /// The same, where the text of the first key column is known.
+    /// Returns the index in [`Self::servers`] for this text of the first key column.
     #[must_use]
-    pub fn of_first(&self, text: &[u8]) -> usize {
+    pub fn shard_of_value(&self, text: &[u8]) -> usize {
         match &self.by {
-            ShardRule::Nothing => 0,
+            ShardRule::Unsharded => 0,
             ShardRule::Hash => {
                 let hash = Sha256::digest(text);
                 let first = hash.iter().take(4).fold(0, |number, byte| number << 8 | usize::from(*byte));
                 first % self.servers.len()
             }
-            ShardRule::Numbers(from) => {
+            ShardRule::IntegerRanges(from) => {
                 let number = std::str::from_utf8(text).ok().and_then(|text| text.parse().ok()).unwrap_or(i64::MIN);
                 from.partition_point(|from| *from <= number)
             }
-            ShardRule::Texts(from) => from.partition_point(|from| from.as_bytes() <= text),
+            ShardRule::TextRanges(from) => from.partition_point(|from| from.as_bytes() <= text),
         }
     }
 }
@@ -155,21 +151,21 @@ mod tests {
         Sharding::sharded(&schema(type_name, true), servers, &from_keys).map_err(|(what, _)| what)
     }
 
-    fn at(places: &Sharding, id: &str) -> usize {
-        places.servers()[places.of(&Key::from_columns([id.as_bytes(), b"7"]).0)]
+    fn server_of(sharding: &Sharding, id: &str) -> usize {
+        sharding.servers()[sharding.shard_of_key(&Key::from_columns([id.as_bytes(), b"7"]).0)]
     }
 
     #[test]
-    fn where_rows_are_never_changes() {
-        let places = sharded("int8", &[]).unwrap();
-        let found: Vec<usize> = (0..12).map(|id| at(&places, &id.to_string())).collect();
+    fn hash_placement_is_stable() {
+        let sharding = sharded("int8", &[]).unwrap();
+        let found: Vec<usize> = (0..12).map(|id| server_of(&sharding, &id.to_string())).collect();
         // SELECT substr(sha256(id::text::bytea)::text, 2, 9)::bit(32)::int8 % 3 FROM generate_series(0, 11) id
         assert_eq!(
             found,
-            GOLDEN.map(|place| [2, 0, 1][place]),
+            GOLDEN.map(|shard| [2, 0, 1][shard]),
             "the rule stands in the documentation, and rows are where it says"
         );
-        assert_eq!(places.rule(), Some("by hash over east, west, north"));
+        assert_eq!(sharding.rule(), Some("by hash over east, west, north"));
     }
 
     const GOLDEN: [usize; 12] = [2, 0, 2, 0, 2, 1, 2, 2, 0, 2, 2, 0];
@@ -177,20 +173,20 @@ mod tests {
     #[test]
     fn ranges_compare_as_the_column_does() {
         let numbers = sharded("int4", &["9", "100"]).unwrap();
-        assert_eq!(["-5", "8", "9", "99", "100"].map(|id| at(&numbers, id)), [2, 2, 0, 0, 1]);
+        assert_eq!(["-5", "8", "9", "99", "100"].map(|id| server_of(&numbers, id)), [2, 2, 0, 0, 1]);
         assert_eq!(numbers.rule(), Some("by number: east, from 9 on west, from 100 on north"));
         let texts = sharded("text", &["m"]).unwrap();
-        assert_eq!(["", "Zoe", "lena", "m", "ö"].map(|id| at(&texts, id)), [2, 2, 2, 0, 0]);
+        assert_eq!(["", "Zoe", "lena", "m", "ö"].map(|id| server_of(&texts, id)), [2, 2, 2, 0, 0]);
         let days = sharded("timestamptz", &["2026-01-01"]).unwrap();
-        assert_eq!(["2025-12-31 23:59:59.9+00", "2026-01-01 00:00:00+00"].map(|at_| at(&days, at_)), [2, 0]);
+        assert_eq!(["2025-12-31 23:59:59.9+00", "2026-01-01 00:00:00+00"].map(|at_| server_of(&days, at_)), [2, 0]);
     }
 
     #[test]
-    fn what_cannot_be_sharded_is_named() {
-        let said = |places: Result<Sharding, String>| places.unwrap_err();
-        assert!(said(sharded("int4", &["m"])).contains("not all whole numbers"));
-        assert!(said(sharded("text", &["9", "100"])).contains("do not rise"));
-        assert!(said(sharded("jsonb", &["9"])).contains("is not cut by ranges"));
+    fn invalid_sharding_is_reported() {
+        let error = |sharding: Result<Sharding, String>| sharding.unwrap_err();
+        assert!(error(sharded("int4", &["m"])).contains("not all whole numbers"));
+        assert!(error(sharded("text", &["9", "100"])).contains("do not rise"));
+        assert!(error(sharded("jsonb", &["9"])).contains("is not cut by ranges"));
         let keyless = Sharding::sharded(&schema("int4", false), &[(0, "east"), (1, "west")], &[]);
         assert!(keyless.unwrap_err().0.contains("has no primary key"));
     }

@@ -1,59 +1,59 @@
-//! The sessions of one owner, one a server, and the one moment at which all of them commit.
+//! One owner's sessions, one per server, and their joint commit.
 
-use super::release::{Release, ReleaseStep, gid};
+use super::joint_commit::{JointCommitState, JointCommitStep, gid};
 use super::session::ReplicaSession;
 use super::take_over::{Leftovers, Owner, ProgressRow};
-use crate::coordinator::ReleaseId;
+use crate::coordinator::JointCommitId;
 use crate::postgres::{Failure, literal};
 use crate::problem::{Kind, Problem, Server};
 use crate::record::{LogPosition, TableSchema};
 use crate::tablet::postgres::error::{ReplicaError, StatementError};
 use crate::tablet::postgres::servers::Servers;
 use crate::tablet::postgres::servers::sharding::Sharding;
-use crate::tablet::{Releases, TabletError};
+use crate::tablet::{JointCommitLog, TabletError};
 use std::sync::Arc;
 
-/// Open sessions at every server.
+/// An open session on every server.
 pub struct Sessions {
     all: Vec<ReplicaSession>,
     servers: Servers,
-    /// The server that was spoken to last: what failed, failed there.
+    /// The most recently used server, to which a failure is attributed.
     current: usize,
-    /// Where there are several servers: who decides on releases.
-    releases: Option<Arc<dyn Releases>>,
-    /// The release on its way.
-    release: Option<(ReleaseId, Release)>,
+    /// With several servers: the log that decides joint commits.
+    commit_log: Option<Arc<dyn JointCommitLog>>,
+    /// The current or most recent joint commit.
+    joint_commit: Option<(JointCommitId, JointCommitState)>,
 }
 
 impl Sessions {
-    /// Opens all of them (see [`ReplicaSession::open`]), and says how far the servers are: as far as each other.
+    /// Opens all sessions (see [`ReplicaSession::open`]) and returns the servers' progress, which must be the same on all.
     ///
     /// # Errors
-    /// As one session's; servers that do not show the same position.
+    /// A session cannot be opened, or the servers' positions differ.
     pub async fn open(
         servers: &Servers,
         owner: &Owner,
         durable: bool,
-        releases: Option<Arc<dyn Releases>>,
+        commit_log: Option<Arc<dyn JointCommitLog>>,
     ) -> Result<(Self, ProgressRow), TabletError> {
-        // Decided before the sessions of the owner before are ended, or never: that one's epoch is over in the log.
-        let leftovers = match &releases {
-            Some(releases) => Some(Leftovers { last: releases.last(owner.tablet).await? }),
+        // The previous owner's epoch is already fenced in the log, so it cannot decide another joint commit before its sessions are terminated.
+        let leftovers = match &commit_log {
+            Some(commit_log) => Some(Leftovers { last: commit_log.last(owner.tablet).await? }),
             None => None,
         };
         let mut opened = Vec::new();
         for target in servers.targets() {
             let session = ReplicaSession::open(target, owner, durable, leftovers).await;
-            // One that is away does not keep the others from showing what the log has decided.
-            let start_writing = matches!(session, Ok(_) | Err(TabletError::Indeterminate(_)));
+            // An unreachable server must not prevent the others from committing what the log has decided.
+            let should_continue = matches!(session, Ok(_) | Err(TabletError::Indeterminate(_)));
             opened.push(session);
-            if !start_writing {
+            if !should_continue {
                 break;
             }
         }
-        let (mut all, mut shown): (Vec<ReplicaSession>, Option<ProgressRow>) = (Vec::new(), None);
+        let (mut all, mut common): (Vec<ReplicaSession>, Option<ProgressRow>) = (Vec::new(), None);
         for (session, progress) in opened.into_iter().collect::<Result<Vec<_>, _>>()? {
-            if let Some(first) = shown.filter(|first| *first != progress) {
+            if let Some(first) = common.filter(|first| *first != progress) {
                 return Err(TabletError::Refused(Problem::new(
                     Kind::ReplicaLost,
                     format!(
@@ -66,100 +66,100 @@ impl Sessions {
                     ),
                 )));
             }
-            shown = Some(progress);
+            common = Some(progress);
             all.push(session);
         }
-        let progress = shown.ok_or_else(|| TabletError::Refused("the replica has no server".into()))?;
-        // Numbers that were decided are never given out again.
+        let progress = common.ok_or_else(|| TabletError::Refused("the replica has no server".into()))?;
+        // The number of a decided joint commit is never reused.
         let decided = leftovers.and_then(|leftovers| leftovers.last).filter(|last| last.epoch == owner.epoch);
-        let release = decided.map(|last| (last, Release::over()));
-        Ok((Self { all, servers: servers.clone(), current: 0, releases, release }, progress))
+        let joint_commit = decided.map(|last| (last, JointCommitState::finished()));
+        Ok((Self { all, servers: servers.clone(), current: 0, commit_log, joint_commit }, progress))
     }
 
-    /// A session beside the owner's at the one server; see [`ReplicaSession::open_beside`].
-    pub async fn open_beside(servers: &Servers, owner: &Owner, durable: bool) -> Result<Option<Self>, Failure> {
+    /// Opens an early session on the only server; see [`ReplicaSession::open_early`].
+    pub async fn open_early(servers: &Servers, owner: &Owner, durable: bool) -> Result<Option<Self>, Failure> {
         let Some(target) = servers.targets().next() else { return Ok(None) };
-        let session = ReplicaSession::open_beside(target, owner, durable).await?;
+        let session = ReplicaSession::open_early(target, owner, durable).await?;
         Ok(session.map(|session| Self {
             all: vec![session],
             servers: servers.clone(),
             current: 0,
-            releases: None,
-            release: None,
+            commit_log: None,
+            joint_commit: None,
         }))
     }
 
-    /// The server that was spoken to last, as messages name it.
+    /// The label of the most recently used server.
     #[must_use]
     pub fn label(&self) -> &Server {
         self.all[self.current].label()
     }
 
-    /// Who logs in there.
+    /// The role on the most recently used server.
     #[must_use]
     pub fn role(&self) -> &str {
         self.all[self.current].role()
     }
 
-    /// Where the rows of a table are to be.
+    /// Returns where a table's rows belong.
     ///
     /// # Errors
-    /// It cannot be placed.
+    /// The table cannot be placed.
     pub fn sharding(&self, schema: &TableSchema) -> Result<Sharding, TabletError> {
         self.servers.sharding(schema)
     }
 
-    /// How many servers there are.
+    /// The number of servers.
     #[must_use]
     pub fn count(&self) -> usize {
         self.all.len()
     }
 
-    /// The session at a server, by its number.
+    /// Returns the session on the server with this index.
     pub fn at(&mut self, server: usize) -> &mut ReplicaSession {
         self.current = server;
         &mut self.all[server]
     }
 
-    pub(crate) fn each(&mut self) -> impl Iterator<Item = &mut ReplicaSession> {
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut ReplicaSession> {
         self.all.iter_mut()
     }
 
-    /// What came of work at all servers: none is left in the middle of a statement because another one failed.
-    pub(crate) fn all_done(&mut self, done: Vec<Result<(), StatementError>>) -> Result<(), StatementError> {
-        let failed = done.into_iter().enumerate().find(|(_, done)| done.is_err());
-        failed.map_or(Ok(()), |(server, done)| {
+    /// Returns the first error among the results from all servers, and makes its server the current one. Callers await all servers first, so that none is left in the middle of a statement.
+    pub(crate) fn first_error(&mut self, results: Vec<Result<(), StatementError>>) -> Result<(), StatementError> {
+        let failed = results.into_iter().enumerate().find(|(_, done)| done.is_err());
+        failed.map_or(Ok(()), |(server, result)| {
             self.current = server;
-            done
+            result
         })
     }
 
-    /// The session that was spoken to last.
+    /// The most recently used session.
     pub fn current_session(&mut self) -> &mut ReplicaSession {
         &mut self.all[self.current]
     }
 
-    /// The session at the first server.
+    /// The session on the first server.
     pub fn first(&mut self) -> &mut ReplicaSession {
         self.current = 0;
         &mut self.all[0]
     }
 
-    /// Whether no server has ended its session, as far as that is known without asking.
+    /// Whether all sessions are still open, as far as is known without a query.
     pub fn are_alive(&mut self) -> bool {
         self.all.iter_mut().all(|session| session.sql.is_alive())
     }
 
     /// See [`ReplicaSession::have_triggers_changed`].
     pub async fn have_triggers_changed(&mut self) -> Result<bool, Failure> {
-        let mut otherwise = false;
-        for place in 0..self.all.len() {
-            otherwise |= self.at(place).have_triggers_changed().await?;
+        let mut has_changed = false;
+        for index in 0..self.all.len() {
+            has_changed |= self.at(index).have_triggers_changed().await?;
         }
-        Ok(otherwise)
+        Ok(has_changed)
     }
 
-    /// Begins a transaction at every server; see [`ReplicaSession::begin`].
+    /// Starts a transaction on every server; see [`ReplicaSession::begin`].
     pub async fn begin(
         &mut self,
         owner: &Owner,
@@ -167,76 +167,76 @@ impl Sessions {
         to: LogPosition,
         source_progress: &str,
     ) -> Result<bool, Failure> {
-        for place in 0..self.all.len() {
-            self.current = place;
-            if !self.all[place].begin(owner, from, to, source_progress).await? {
+        for index in 0..self.all.len() {
+            self.current = index;
+            if !self.all[index].begin(owner, from, to, source_progress).await? {
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
-    /// Runs a statement at every server.
-    pub async fn text(&mut self, sql: &str) -> Result<(), Failure> {
-        for (place, session) in self.all.iter_mut().enumerate() {
-            let said = session.sql.text(sql).await;
-            if let Err(failure) = said {
-                self.current = place;
+    /// Runs a statement on every server.
+    pub async fn run_on_all(&mut self, sql: &str) -> Result<(), Failure> {
+        for (index, session) in self.all.iter_mut().enumerate() {
+            let result = session.sql.text(sql).await;
+            if let Err(failure) = result {
+                self.current = index;
                 return Err(failure);
             }
         }
         Ok(())
     }
 
-    /// Commits at all servers, which then show `to`; of several none before all of them can.
+    /// Commits on all servers, which makes `to` visible. With several servers, none commits until all have prepared.
     ///
     /// # Errors
-    /// What a server said. Where the outcome is unknown, [`Sessions::roll_back`] fails too.
+    /// If the outcome is unknown after an error, [`Sessions::roll_back`] fails too.
     pub(crate) async fn commit(&mut self, owner: &Owner, to: LogPosition) -> Result<(), ReplicaError> {
-        let Some(releases) = self.releases.clone() else {
+        let Some(commit_log) = self.commit_log.clone() else {
             return Ok(self.first().commit().await?);
         };
-        let number = self.release.map_or(1, |(before, _)| before.number + 1);
-        let id = ReleaseId { epoch: owner.epoch, number };
-        let mut release = Release::new(self.all.len());
-        while let Some(step) = release.next() {
-            release.begin_step();
-            self.release = Some((id, release));
+        let number = self.joint_commit.map_or(1, |(before, _)| before.number + 1);
+        let id = JointCommitId { epoch: owner.epoch, number };
+        let mut state = JointCommitState::new(self.all.len());
+        while let Some(step) = state.next() {
+            state.begin_step();
+            self.joint_commit = Some((id, state));
             match step {
-                ReleaseStep::Prepare(place) => {
-                    self.current = place;
-                    self.all[place].prepare_transaction(id).await?;
+                JointCommitStep::Prepare(index) => {
+                    self.current = index;
+                    self.all[index].prepare_transaction(id).await?;
                 }
-                ReleaseStep::Decide => releases.decide(owner.tablet, id, to).await?,
-                ReleaseStep::Commit(place) => {
-                    self.current = place;
-                    if let Err(failure) = self.all[place].commit_prepared(id).await {
-                        // It is decided, so the others show it all the same; whoever opens the sessions again finds out which did not.
-                        for session in &mut self.all[place + 1..] {
+                JointCommitStep::Decide => commit_log.decide(owner.tablet, id, to).await?,
+                JointCommitStep::Commit(index) => {
+                    self.current = index;
+                    if let Err(failure) = self.all[index].commit_prepared(id).await {
+                        // The commit is decided, so finish it on the other servers. Reopening the sessions completes it wherever it failed.
+                        for session in &mut self.all[index + 1..] {
                             let _ = session.commit_prepared(id).await;
                         }
                         return Err(failure.into());
                     }
                 }
             }
-            release.finish_step();
-            self.release = Some((id, release));
+            state.finish_step();
+            self.joint_commit = Some((id, state));
         }
         Ok(())
     }
 
-    /// Rolls back what is open, if anything is.
+    /// Rolls back the open transactions, if any.
     ///
     /// # Errors
-    /// A session is lost, or the log has to say what became of the release: all of them are opened again then.
+    /// A session is lost, or only the log knows the outcome of the joint commit. All sessions must then be reopened.
     pub async fn roll_back(&mut self) -> Result<(), Failure> {
-        if let Some((id, release)) = self.release.filter(|(_, release)| release.next().is_some()) {
-            let prepared = release.roll_back();
-            let prepared = prepared.ok_or_else(|| Failure::lost("the log has to say what became of the release"))?;
-            for place in prepared {
-                self.all[place].roll_back_prepared(id).await?;
+        if let Some((id, state)) = self.joint_commit.filter(|(_, release)| release.next().is_some()) {
+            let prepared = state.servers_to_roll_back();
+            let prepared = prepared.ok_or_else(|| Failure::connection("the log has to say what became of the release"))?;
+            for index in prepared {
+                self.all[index].roll_back_prepared(id).await?;
             }
-            self.release = Some((id, Release::over()));
+            self.joint_commit = Some((id, JointCommitState::finished()));
         }
         for session in &mut self.all {
             session.roll_back().await?;
@@ -245,43 +245,43 @@ impl Sessions {
     }
 
     /// Makes everything committed so far durable.
-    pub async fn barrier(&mut self) -> Result<(), Failure> {
-        for place in 0..self.all.len() {
-            self.current = place;
-            self.all[place].barrier().await?;
+    pub async fn sync(&mut self) -> Result<(), Failure> {
+        for index in 0..self.all.len() {
+            self.current = index;
+            self.all[index].sync().await?;
         }
         Ok(())
     }
 
-    /// Whether every progress row is still this owner's.
+    /// Whether every progress row still belongs to this owner.
     pub async fn is_owned(&mut self, owner: &Owner) -> Result<bool, Failure> {
-        for place in 0..self.all.len() {
-            self.current = place;
-            if !self.all[place].is_owned(owner).await? {
+        for index in 0..self.all.len() {
+            self.current = index;
+            if !self.all[index].is_owned(owner).await? {
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
-    /// Who holds locks at the server that was spoken to last.
+    /// Describes the lock holders on the most recently used server.
     pub async fn lock_holders(&mut self) -> Result<String, Failure> {
         self.all[self.current].lock_holders().await
     }
 }
 
 impl ReplicaSession {
-    async fn prepare_transaction(&mut self, release: ReleaseId) -> Result<(), Failure> {
+    async fn prepare_transaction(&mut self, id: JointCommitId) -> Result<(), Failure> {
         self.sql.text("SET CONSTRAINTS ALL IMMEDIATE").await?;
-        let prepare = format!("PREPARE TRANSACTION {}", literal(&gid(&self.gids, release)));
+        let prepare = format!("PREPARE TRANSACTION {}", literal(&gid(&self.gid_prefix, id)));
         self.sql.text(&prepare).await.map(|_| ())
     }
 
-    async fn commit_prepared(&mut self, release: ReleaseId) -> Result<(), Failure> {
-        self.sql.text(&format!("COMMIT PREPARED {}", literal(&gid(&self.gids, release)))).await.map(|_| ())
+    async fn commit_prepared(&mut self, id: JointCommitId) -> Result<(), Failure> {
+        self.sql.text(&format!("COMMIT PREPARED {}", literal(&gid(&self.gid_prefix, id)))).await.map(|_| ())
     }
 
-    async fn roll_back_prepared(&mut self, release: ReleaseId) -> Result<(), Failure> {
-        self.sql.text(&format!("ROLLBACK PREPARED {}", literal(&gid(&self.gids, release)))).await.map(|_| ())
+    async fn roll_back_prepared(&mut self, id: JointCommitId) -> Result<(), Failure> {
+        self.sql.text(&format!("ROLLBACK PREPARED {}", literal(&gid(&self.gid_prefix, id)))).await.map(|_| ())
     }
 }

@@ -1,17 +1,14 @@
-//! A Citus coordinator as the server.
+//! Support for a Citus coordinator as the replica server.
 //!
-//! It commits its own part, with `untorn.progress`, and then those of its workers, one by one. There is no snapshot over all of
-//! them. So a commit holds a lock that readers may share, and nothing is written while a worker has not committed its part: a DELETE
-//! would miss the rows that are only prepared there.
+//! Citus commits the coordinator's part, including `untorn.progress`, and then the workers' parts one by one. There is no snapshot across all nodes. Each commit therefore takes an advisory lock that readers can take in shared mode. Nothing is written while a worker has not committed its part, because a DELETE would miss the rows that are only prepared there.
 
 use crate::postgres::{Failure, Sql, citus_version};
 
-/// Citus keeps a transaction's locks until its workers have answered the commit.
+/// Citus holds a transaction's locks until its workers have acknowledged the commit.
 const COMMIT: &str = "SET CONSTRAINTS ALL IMMEDIATE; SELECT pg_catalog.pg_advisory_xact_lock(1970173039, 2); COMMIT";
-const HOLD_COMMITS: &str = "SELECT pg_catalog.pg_advisory_lock_shared(1970173039, 2)";
+const BLOCK_COMMITS: &str = "SELECT pg_catalog.pg_advisory_lock_shared(1970173039, 2)";
 
-/// Citus cannot plan a statement without its arrays. Over several connections to a worker it refuses to write both ends of a foreign
-/// key. And a crash would take back the coordinator's commit alone, unless that is on disk before the workers'.
+/// Citus needs a statement's array values to plan it. With several connections per worker, it refuses to write both tables of a foreign key. And unless the coordinator's commit is flushed before the workers commit, a crash could undo it alone.
 const SETTINGS: &str = "SET plan_cache_mode = force_custom_plan; SET citus.multi_shard_modify_mode = sequential;
      SET citus.propagate_set_commands = local; SET synchronous_commit = on";
 
@@ -25,54 +22,54 @@ const UNFINISHED: &str = "
         'citus_' || groupid || '_'))
     WHERE NOT success OR result <> '' LIMIT 1";
 
-/// What a session at a Citus coordinator keeps.
+/// The state of a session on a Citus coordinator.
 pub struct CitusSession {
-    /// How many warnings the session had heard when no worker had a part left. Citus only warns of a worker that misses a commit.
-    settled_at: Option<u64>,
+    /// The session's warning count when it was last verified that no worker has a prepared part left. Citus only warns if a worker misses a commit.
+    verified_warnings: Option<u64>,
 }
 
 impl CitusSession {
-    /// `None` without Citus.
+    /// Configures the session for Citus. Returns `None` if Citus is not installed.
     pub async fn set_up(sql: &mut Sql) -> Result<Option<Self>, Failure> {
         if citus_version(sql).await?.is_none() {
             return Ok(None);
         }
         sql.text(SETTINGS).await?;
-        Ok(Some(Self { settled_at: None }))
+        Ok(Some(Self { verified_warnings: None }))
     }
 
-    /// Readies a transaction that has just begun.
-    pub async fn begun(&mut self, sql: &mut Sql, lock_timeout: &str) -> Result<(), Failure> {
-        if self.settled_at != Some(sql.warnings()) {
+    /// Sets up a transaction that has just started.
+    pub async fn on_begin(&mut self, sql: &mut Sql, lock_timeout: &str) -> Result<(), Failure> {
+        if self.verified_warnings != Some(sql.warnings()) {
             check_finished(sql).await?;
-            self.settled_at = Some(sql.warnings());
+            self.verified_warnings = Some(sql.warnings());
         }
-        // In a message of its own: Citus passes all of its text on to the workers.
+        // Send this as a separate message, because Citus forwards the whole message text to the workers.
         let for_workers = format!(
             "SET LOCAL session_replication_role = replica; SET LOCAL row_security = off; SET LOCAL lock_timeout = '{lock_timeout}'"
         );
         sql.text(&for_workers).await.map(drop)
     }
 
-    /// Commits while nobody reads who shares the lock.
+    /// Commits once no reader holds the shared lock.
     pub async fn commit(sql: &mut Sql) -> Result<(), Failure> {
         sql.text(COMMIT).await.map(drop)
     }
 }
 
-/// Keeps all nodes at one cut, for as long as the session lives.
-pub async fn hold_commits(sql: &mut Sql) -> Result<(), Failure> {
-    sql.text(HOLD_COMMITS).await?;
+/// Blocks commits, which keeps all nodes at the same cut, until the session closes.
+pub async fn block_commits(sql: &mut Sql) -> Result<(), Failure> {
+    sql.text(BLOCK_COMMITS).await?;
     check_finished(sql).await
 }
 
 async fn check_finished(sql: &mut Sql) -> Result<(), Failure> {
-    // PostgreSQL's code for what is in use: it passes.
+    // 55006 (object in use) is treated as transient.
     sql.text(UNFINISHED).await?.map_or(Ok(()), |message| Err(Failure::new("55006", message)))
 }
 
-/// Whether Citus manages a table, by its quoted name.
+/// Whether Citus manages the table with this quoted name.
 pub async fn is_distributed(sql: &mut Sql, table: &str) -> Result<bool, Failure> {
-    let listed = "SELECT FROM pg_catalog.pg_dist_partition WHERE logicalrelid = pg_catalog.to_regclass($1)";
-    Ok(!sql.query(listed, &[&table]).await?.is_empty())
+    let query = "SELECT FROM pg_catalog.pg_dist_partition WHERE logicalrelid = pg_catalog.to_regclass($1)";
+    Ok(!sql.query(query, &[&table]).await?.is_empty())
 }

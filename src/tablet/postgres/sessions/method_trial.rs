@@ -1,39 +1,39 @@
-//! Which ways of writing rows suit a table, as it turned out.
+//! Tracks which write methods have worked for a table.
 
-/// Runs of a table that go without a trial at most.
-const PAUSE_MAX: u32 = 1_024;
+/// The maximum number of a table's runs between two attempts.
+const BACKOFF_MAX: u32 = 1_024;
 
-/// How one of these ways fared with a table.
+/// The recent results of one write method for one table.
 #[derive(Default, Debug)]
 pub struct Trial {
-    /// Runs that go without one.
-    pause: u32,
-    next: u32,
-    /// It went well the last time.
-    pub(crate) works: bool,
+    /// The number of runs until the next attempt.
+    runs_to_skip: u32,
+    backoff: u32,
+    /// Whether the last attempt succeeded.
+    pub(crate) succeeded: bool,
 }
 
 impl Trial {
-    /// Whether to try it with this run.
+    /// Whether to try the method for this run.
     pub(crate) fn is_due(&mut self) -> bool {
-        let due = self.pause == 0;
-        self.pause = self.pause.saturating_sub(1);
+        let due = self.runs_to_skip == 0;
+        self.runs_to_skip = self.runs_to_skip.saturating_sub(1);
         due
     }
 
-    pub(crate) fn ended(&mut self, well: bool) {
-        self.works = well;
-        self.next = if well { 0 } else { (self.next * 2).clamp(1, PAUSE_MAX) };
-        self.pause = self.next;
+    pub(crate) fn record(&mut self, succeeded: bool) {
+        self.succeeded = succeeded;
+        self.backoff = if succeeded { 0 } else { (self.backoff * 2).clamp(1, BACKOFF_MAX) };
+        self.runs_to_skip = self.backoff;
     }
 }
 
-/// A way to put rows that does not suit all of them.
+/// A fast way to write rows that works only in some cases.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum WriteMethod {
-    /// COPY, for rows that are new.
+    /// COPY, for new rows.
     Copy,
-    /// UPDATE, for rows that are there.
+    /// UPDATE, for existing rows.
     Update,
 }
 
@@ -42,17 +42,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_failed_is_tried_ever_more_seldom() {
+    fn failures_back_off_exponentially() {
         let mut trial = Trial::default();
         let mut tried = Vec::new();
         for run in 0..20 {
             if trial.is_due() {
                 tried.push(run);
-                trial.ended(false);
+                trial.record(false);
             }
         }
         assert_eq!(tried, [0, 2, 5, 10, 19]);
-        trial.ended(true);
+        trial.record(true);
         assert!(trial.is_due() && trial.is_due());
     }
 }

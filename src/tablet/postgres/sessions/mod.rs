@@ -1,13 +1,11 @@
-//! Sessions at the servers: one at each ([`session`]), and all together ([`all_servers`]).
+//! Sessions on the servers: one per server ([`session`]), and the set of all ([`all_servers`]).
 //!
-//! [`take_over`] makes a server this owner's, [`release`] is the one moment at which several commit, and [`method_trial`] remembers
-//! how a table is written to best. [`positions`] serves readers who wait for their own writes. [`citus`] has what a Citus
-//! coordinator needs besides.
+//! [`take_over`] makes this process a server's owner, [`joint_commit`] commits on several servers atomically, and [`method_trial`] tracks the best way to write each table. [`positions`] serves readers that wait for their own writes. [`citus`] has the additions for a Citus coordinator.
 
 pub mod all_servers;
 pub mod citus;
 pub mod method_trial;
 pub mod positions;
-pub mod release;
+pub mod joint_commit;
 pub mod session;
 pub mod take_over;

@@ -1,6 +1,6 @@
-//! The sessions that write the positions which `untorn.wait_for` reads. No row waits for them.
+//! The sessions that write the positions which `untorn.wait_for` reads. Applying rows never waits for them.
 
-use super::take_over::{Owner, number};
+use super::take_over::{Owner, to_bigint};
 use crate::coordinator::SourcePositions;
 use crate::limits::CONNECT_TIMEOUT;
 use crate::postgres::{Failure, Sql, Target, literal};
@@ -10,23 +10,23 @@ use async_trait::async_trait;
 use futures::future::try_join_all;
 use tokio::sync::watch;
 
-/// Those who wait hold this lock, shared. Its first number is "unto" in ASCII.
+/// Waiting readers hold this lock in shared mode. Its first key is "unto" in ASCII.
 const IS_AWAITED: &str = "SELECT NOT pg_catalog.pg_try_advisory_xact_lock(1970173039, 1)";
 
-/// A session at each server, with its label.
+/// One session per server, with the server's label.
 pub(crate) struct PositionSessions {
     sessions: Vec<(crate::problem::Server, Sql)>,
-    /// A query with a row if the server is this owner's (rule "fencing"), and has not lost what it had applied.
-    is_owned: String,
-    shown: watch::Receiver<LogPosition>,
+    /// A query that returns a row if the server belongs to this owner (rule "fencing") and has not lost applied commits.
+    ownership_query: String,
+    visible: watch::Receiver<LogPosition>,
 }
 
 impl PositionSessions {
-    /// `applied` is asked once the sessions stand. So a crash that takes commits back either ends them, or is seen by it.
+    /// `applied` is awaited after the sessions are open, so a crash that loses commits either closes them or is detected by it.
     pub(crate) async fn open(
         targets: Vec<&Target>,
         applied: impl Future<Output = Option<(Owner, LogPosition)>>,
-        shown: watch::Receiver<LogPosition>,
+        visible: watch::Receiver<LogPosition>,
     ) -> Result<Self, String> {
         let settings =
             [("application_name", "untorn positions"), ("synchronous_commit", "off"), ("lock_timeout", "5s")];
@@ -36,19 +36,19 @@ impl PositionSessions {
             sessions.push((target.label(), sql.map_err(|failure| format!("{}: {}", target.label(), failure.message))?));
         }
         let (owner, applied) = applied.await.ok_or("the replica is being taken over")?;
-        let (log_id, epoch, applied) = (literal(&owner.log_id), number(owner.epoch.0), number(applied.0));
-        let is_owned = format!(
+        let (log_id, epoch, applied) = (literal(&owner.log_id), to_bigint(owner.epoch.0), to_bigint(applied.0));
+        let ownership_query = format!(
             "SELECT true FROM untorn.progress WHERE log_id = {log_id} AND epoch = {epoch} AND position >= {applied}"
         );
-        Ok(Self { sessions, is_owned, shown })
+        Ok(Self { sessions, ownership_query, visible })
     }
 
-    /// Whether each server answers true.
-    async fn ask(&mut self, question: &str) -> Result<Vec<bool>, String> {
+    /// Runs a query on every server, and returns for each whether the result is true.
+    async fn query_all(&mut self, query: &str) -> Result<Vec<bool>, String> {
         try_join_all(self.sessions.iter_mut().map(|(label, sql)| async move {
-            let answer = tokio::time::timeout(CONNECT_TIMEOUT, sql.text(question)).await;
-            let answer = answer.unwrap_or_else(|_| Err(Failure::lost("the server does not answer")));
-            Ok(answer.map_err(|failure| format!("{label}: {}", failure.message))?.as_deref() == Some("t"))
+            let result = tokio::time::timeout(CONNECT_TIMEOUT, sql.text(query)).await;
+            let result = result.unwrap_or_else(|_| Err(Failure::connection("the server does not answer")));
+            Ok(result.map_err(|failure| format!("{label}: {}", failure.message))?.as_deref() == Some("t"))
         }))
         .await
     }
@@ -56,12 +56,12 @@ impl PositionSessions {
 
 #[async_trait]
 impl PositionTable for PositionSessions {
-    fn shown(&self) -> LogPosition {
-        *self.shown.borrow()
+    fn visible_position(&self) -> LogPosition {
+        *self.visible.borrow()
     }
 
-    async fn is_awaited(&mut self) -> Result<bool, String> {
-        Ok(self.ask(IS_AWAITED).await?.contains(&true))
+    async fn has_waiters(&mut self) -> Result<bool, String> {
+        Ok(self.query_all(IS_AWAITED).await?.contains(&true))
     }
 
     async fn write(&mut self, positions: &SourcePositions) -> Result<(), String> {
@@ -73,9 +73,9 @@ impl PositionTable for PositionSessions {
                   updated AS (UPDATE untorn.positions SET servers = {servers} FROM owned RETURNING true),
                   inserted AS (INSERT INTO untorn.positions SELECT {servers} FROM owned WHERE NOT EXISTS (TABLE updated))
              TABLE owned",
-            self.is_owned
+            self.ownership_query
         );
-        let is_refused = self.ask(&write).await?.contains(&false);
+        let is_refused = self.query_all(&write).await?.contains(&false);
         if is_refused { Err("the replica has another owner, or has lost commits".into()) } else { Ok(()) }
     }
 }

@@ -2,8 +2,8 @@
 
 use super::citus::CitusSession;
 use super::method_trial::{Trial, WriteMethod};
-use super::release;
-use super::take_over::{EARLY, LOCK_TIMEOUT, Leftovers, Owner, ProgressRow, number, settings, take_over, unsigned};
+use super::joint_commit;
+use super::take_over::{EARLY_APPLICATION_NAME, LOCK_TIMEOUT, Leftovers, Owner, ProgressRow, to_bigint, settings, take_over, from_bigint};
 use crate::postgres::{Failure, Sql, Target, literal};
 use crate::problem::Server;
 use crate::record::{LogPosition, SourceTabletId, TableId, TableSchema};
@@ -14,44 +14,42 @@ use std::time::{Duration, Instant};
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Row, Statement};
 
-/// How often it is looked whether triggers or rules were added.
-const LOOKS_EVERY: Duration = Duration::from_secs(2);
-/// How long such a session waits for a lock: less than the second after which the server looks for deadlocks, so that it is
-/// never the owner's own that is ended for one.
+/// How often to check whether triggers or rules have changed.
+const TRIGGER_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The lock timeout of an early session. It is below the one second after which the server checks for deadlocks, so that the owner's session is never the deadlock victim.
 const EARLY_LOCK_TIMEOUT: &str = "500ms";
 pub struct ReplicaSession {
     pub(crate) sql: Sql,
     label: Server,
     role: String,
-    /// What the gids of its prepared transactions begin with.
-    pub(crate) gids: String,
+    /// The prefix of the gids of this session's prepared transactions.
+    pub(crate) gid_prefix: String,
     statements: HashMap<String, Statement>,
-    /// How ways that do not suit all rows fared, by table.
+    /// The results of the fast write methods, by table.
     pub(crate) trials: HashMap<(TableId, WriteMethod), Trial>,
-    /// `untorn.writers`, once it was read; forgotten when a transaction is rolled back.
+    /// The cached contents of `untorn.writers`. Cleared on rollback.
     writers: Option<BTreeSet<(TableId, SourceTabletId)>>,
-    /// `untorn.key_overlaps` has not changed since it was read.
+    /// Whether `untorn.key_overlaps` is unchanged since it was last read.
     pub(crate) are_overlaps_known: bool,
-    /// Its transaction is written early: what it wrote stands before it is said how far that moves the server.
+    /// Whether the transaction is an early one, which writes rows before it updates the progress row.
     pub(crate) is_early: bool,
-    /// How many savepoints that one has had.
+    /// The number of savepoints that the early transaction has used.
     pub(crate) savepoints: u32,
-    /// Tables that are known to stand in `untorn.relations`; forgotten when a transaction is rolled back.
+    /// The tables that are known to be in `untorn.relations`. Cleared on rollback.
     pub(crate) relations: BTreeSet<TableId>,
-    /// When it was looked which triggers and rules fire, and a hash of them.
-    acts: Option<(Instant, i64)>,
+    /// When the active triggers and rules were last checked, and their hash.
+    triggers_checked: Option<(Instant, i64)>,
     citus: Option<CitusSession>,
 }
 
-/// Statements kept prepared. Patches have one a set of columns; beyond this all are prepared anew.
-const STATEMENTS_KEPT: usize = 256;
+/// The maximum number of cached prepared statements. Patches need one per set of columns. When the cache is full, it is cleared.
+const STATEMENT_CACHE_MAX: usize = 256;
 
 impl ReplicaSession {
-    /// Opens a session as this owner: ends the backends of owners before it, and of this one's lost sessions, takes the
-    /// progress row, and says how far the server is. What was committed before is durable then.
+    /// Opens a session as this owner: terminates the backends of previous owners and of this owner's lost sessions, takes over the progress row, and returns the server's progress. All earlier commits are durable afterward.
     ///
     /// # Errors
-    /// The server cannot be reached, lacks rights, belongs to another log, or has seen a higher epoch.
+    /// The server is unreachable, denies a privilege, belongs to another log, or has seen a higher epoch.
     pub async fn open(
         target: &Target,
         owner: &Owner,
@@ -59,30 +57,30 @@ impl ReplicaSession {
         leftovers: Option<Leftovers>,
     ) -> Result<(Self, ProgressRow), TabletError> {
         let label = target.label();
-        let gids = release::gid_prefix(&owner.log_id, target.name());
-        let lost = |failure: Failure| tablet_error(&failure, &label, target.user());
-        let mut sql = target.sql().await.map_err(lost)?;
-        let taken = take_over(&mut sql, owner, &label, leftovers.map(|left| (left, &gids[..]))).await;
+        let gid_prefix = joint_commit::gid_prefix(&owner.log_id, target.name());
+        let to_error = |failure: Failure| tablet_error(&failure, &label, target.user());
+        let mut sql = target.sql().await.map_err(to_error)?;
+        let taken = take_over(&mut sql, owner, &label, leftovers.map(|left| (left, &gid_prefix[..]))).await;
         let progress = taken.map_err(|error| match error {
             ReplicaError::Tablet(error) => error,
-            ReplicaError::Server(refusal) => lost(refusal.failure),
+            ReplicaError::Server(refusal) => to_error(refusal.failure),
             ReplicaError::ProgressMoved | ReplicaError::Copy(..) => {
                 TabletError::Indeterminate(format!("{label}: another owner was quicker").into())
             }
         })?;
         let synchronous = if durable { "on" } else { "off" };
         let settings = format!("SET synchronous_commit = {synchronous}");
-        sql.text(&settings).await.map_err(lost)?;
-        let citus = CitusSession::set_up(&mut sql).await.map_err(lost)?;
-        Ok((Self { citus, ..Self::new(sql, target, gids) }, progress))
+        sql.text(&settings).await.map_err(to_error)?;
+        let citus = CitusSession::set_up(&mut sql).await.map_err(to_error)?;
+        Ok((Self { citus, ..Self::new(sql, target, gid_prefix) }, progress))
     }
 
-    fn new(sql: Sql, target: &Target, gids: String) -> Self {
+    fn new(sql: Sql, target: &Target, gid_prefix: String) -> Self {
         Self {
             sql,
             label: target.label(),
             role: target.user().to_owned(),
-            gids,
+            gid_prefix,
             statements: HashMap::new(),
             trials: HashMap::new(),
             writers: None,
@@ -90,33 +88,32 @@ impl ReplicaSession {
             is_early: false,
             savepoints: 0,
             relations: BTreeSet::new(),
-            acts: None,
+            triggers_checked: None,
             citus: None,
         }
     }
 
-    /// Whether other triggers or rules fire than when it was looked last, which is done now and then.
+    /// Whether the active triggers or rules have changed since the last check. The server is queried only periodically.
     pub async fn have_triggers_changed(&mut self) -> Result<bool, Failure> {
-        let acts = "SELECT pg_catalog.hashtextextended(coalesce(pg_catalog.string_agg(acts, ',' ORDER BY acts), ''), 0)
+        let hash_query = "SELECT pg_catalog.hashtextextended(coalesce(pg_catalog.string_agg(acts, ',' ORDER BY acts), ''), 0)
                     FROM (SELECT tgrelid::text || tgenabled::text || tgtype::text FROM pg_catalog.pg_trigger
                           WHERE tgenabled IN ('A', 'R') AND NOT tgisinternal
                           UNION ALL SELECT ev_class::text || ev_enabled::text || ev_type::text FROM pg_catalog.pg_rewrite
                           WHERE ev_type <> '1') AS t (acts)";
-        if self.acts.is_some_and(|(looked, _)| looked.elapsed() < LOOKS_EVERY) {
+        if self.triggers_checked.is_some_and(|(checked_at, _)| checked_at.elapsed() < TRIGGER_POLL_INTERVAL) {
             return Ok(false);
         }
-        let now = self.query(acts, &[]).await?.first().map_or(0, |row| row.get(0));
-        let before = self.acts.replace((Instant::now(), now));
-        Ok(before.is_none_or(|(_, before)| before != now))
+        let hash = self.query(hash_query, &[]).await?.first().map_or(0, |row| row.get(0));
+        let before = self.triggers_checked.replace((Instant::now(), hash));
+        Ok(before.is_none_or(|(_, before)| before != hash))
     }
 
-    /// Opens a session beside this owner's, in which a transaction has begun that nobody waits for; `None` where another has
-    /// taken the server over.
-    pub async fn open_beside(target: &Target, owner: &Owner, durable: bool) -> Result<Option<Self>, Failure> {
+    /// Opens an early session alongside the owner's, and starts its transaction. Returns `None` if another owner has taken the server over.
+    pub async fn open_early(target: &Target, owner: &Owner, durable: bool) -> Result<Option<Self>, Failure> {
         let mut sql = target.sql().await?;
         let settings = settings(EARLY_LOCK_TIMEOUT, durable);
-        sql.text(&format!("SET application_name = '{EARLY}'; {settings}")).await?;
-        // It prepares nothing.
+        sql.text(&format!("SET application_name = '{EARLY_APPLICATION_NAME}'; {settings}")).await?;
+        // An early session never prepares a transaction, so it needs no gid prefix.
         let mut session = Self { is_early: true, ..Self::new(sql, target, String::new()) };
         let is_owned = session.is_owned(owner).await?;
         // Each statement sees what was committed before it.
@@ -124,27 +121,26 @@ impl ReplicaSession {
         Ok(is_owned.then_some(session))
     }
 
-    /// Whether somebody at the server waits for a lock that this session's transaction holds.
-    pub async fn is_waited_for(&mut self) -> Result<bool, Failure> {
+    /// Whether another session is waiting for a lock that this session's transaction holds.
+    pub async fn is_blocking_others(&mut self) -> Result<bool, Failure> {
         let waits = "SELECT EXISTS (SELECT FROM pg_catalog.pg_locks WHERE NOT granted
                          AND pg_catalog.pg_backend_pid() = ANY (pg_catalog.pg_blocking_pids(pid)))";
         Ok(self.query(waits, &[]).await?.first().is_some_and(|row| row.get(0)))
     }
 
-    /// The server as messages name it.
+    /// The server's label for messages.
     #[must_use]
     pub fn label(&self) -> &Server {
         &self.label
     }
 
-    /// Who logs in there.
+    /// The role that the session logged in as.
     #[must_use]
     pub fn role(&self) -> &str {
         &self.role
     }
 
-    /// Begins a transaction that moves the progress row on from where it is known to be; `false` when it is elsewhere or
-    /// somebody else's, and nothing may be written. `source_progress` says how far the source servers that move are shown then.
+    /// Starts a transaction and advances the progress row from `from` to `to`. Returns `false` if the row has another position or owner, in which case nothing may be written. `source_progress` has the new positions of the source servers that advance.
     pub async fn begin(
         &mut self,
         owner: &Owner,
@@ -153,38 +149,37 @@ impl ReplicaSession {
         source_progress: &str,
     ) -> Result<bool, Failure> {
         let begin = if std::mem::take(&mut self.is_early) {
-            self.forget_known_tables();
+            self.clear_caches();
             format!("SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'; ")
         } else {
             "BEGIN; ".to_owned()
         };
-        // One message, one answer: on a busy machine each way there and back costs more than planning this anew.
-        let moved = format!(
+        // Use a single round trip: on a busy machine, another one costs more than planning this statement again.
+        let advance = format!(
             "{begin}UPDATE untorn.progress SET position = {}, started = true, streams = streams || {}
              WHERE log_id = {} AND epoch = {} AND position = {} AND started = {} RETURNING true",
-            number(to.0),
+            to_bigint(to.0),
             literal(source_progress),
             literal(&owner.log_id),
-            number(owner.epoch.0),
-            number(from.position.0),
+            to_bigint(owner.epoch.0),
+            to_bigint(from.position.0),
             from.started
         );
-        let is_moved = self.sql.text(&moved).await?.is_some();
-        self.ready_workers().await?;
-        Ok(is_moved)
+        let has_advanced = self.sql.text(&advance).await?.is_some();
+        self.set_up_workers().await?;
+        Ok(has_advanced)
     }
 
-    /// See [`CitusSession::begun`].
-    pub(crate) async fn ready_workers(&mut self) -> Result<(), Failure> {
+    /// See [`CitusSession::on_begin`].
+    pub(crate) async fn set_up_workers(&mut self) -> Result<(), Failure> {
         let Some(citus) = &mut self.citus else { return Ok(()) };
-        citus.begun(&mut self.sql, LOCK_TIMEOUT).await
+        citus.on_begin(&mut self.sql, LOCK_TIMEOUT).await
     }
 
-    /// Commits, after what is deferred has been checked: a refusal is then certain, and not the answer to COMMIT, which the
-    /// server does not come to after one.
+    /// Checks deferred constraints and then commits. A violation is thus a definite failure, because the server never reaches the COMMIT.
     ///
     /// # Errors
-    /// What the server said; without an answer to COMMIT the outcome is unknown.
+    /// If there is no response to COMMIT, the outcome is unknown.
     pub async fn commit(&mut self) -> Result<(), Failure> {
         if self.citus.is_some() {
             return CitusSession::commit(&mut self.sql).await;
@@ -192,33 +187,32 @@ impl ReplicaSession {
         self.sql.text("SET CONSTRAINTS ALL IMMEDIATE; COMMIT").await.map(|_| ())
     }
 
-    /// Makes everything committed so far durable, where commits do not wait for the disk.
-    pub async fn barrier(&mut self) -> Result<(), Failure> {
-        let barrier =
+    /// Makes all earlier commits durable. Needed when commits are asynchronous.
+    pub async fn sync(&mut self) -> Result<(), Failure> {
+        let statement =
             "BEGIN; SET LOCAL synchronous_commit = on; UPDATE untorn.progress SET position = position; COMMIT";
-        self.sql.text(barrier).await.map(|_| ())
+        self.sql.text(statement).await.map(|_| ())
     }
 
-    /// How far the server's WAL is on disk, and how far it is written: what is committed by now is durable once it is on
-    /// disk so far.
-    pub async fn wal(&mut self) -> Result<(u64, u64), Failure> {
-        let asked = "SELECT (pg_catalog.pg_current_wal_flush_lsn() - '0/0'::pg_lsn)::int8,
+    /// Returns the server's WAL flush and insert positions. Everything committed so far is durable once the WAL is flushed up to that insert position.
+    pub async fn wal_positions(&mut self) -> Result<(u64, u64), Failure> {
+        let query = "SELECT (pg_catalog.pg_current_wal_flush_lsn() - '0/0'::pg_lsn)::int8,
                             (pg_catalog.pg_current_wal_insert_lsn() - '0/0'::pg_lsn)::int8";
-        let rows = self.query(asked, &[]).await?;
-        Ok(rows.first().map_or((0, u64::MAX), |row| (unsigned(row.get(0)), unsigned(row.get(1)))))
+        let rows = self.query(query, &[]).await?;
+        Ok(rows.first().map_or((0, u64::MAX), |row| (from_bigint(row.get(0)), from_bigint(row.get(1)))))
     }
 
-    /// Rolls back what is open, if anything is.
+    /// Rolls back the open transaction, if any.
     ///
     /// # Errors
     /// The session is lost.
     pub async fn roll_back(&mut self) -> Result<(), Failure> {
-        self.forget_known_tables();
+        self.clear_caches();
         self.sql.text("ROLLBACK").await.map(|_| ())
     }
 
-    /// Another session may have changed `untorn.writers` or `untorn.key_overlaps`.
-    pub fn forget_known_tables(&mut self) {
+    /// Clears the cached contents of untorn's own tables, because a rollback or another session may have changed them.
+    pub fn clear_caches(&mut self) {
         self.writers = None;
         self.are_overlaps_known = false;
         self.relations.clear();
@@ -237,31 +231,31 @@ impl ReplicaSession {
         Ok(self.writers.insert(known.collect()).contains(&(table, stream)))
     }
 
-    /// Keeps that a stream writes to a table, with the transaction that is open.
+    /// Records that a stream writes to a table, in the open transaction.
     pub async fn add_writer(&mut self, table: TableId, stream: SourceTabletId) -> Result<(), Failure> {
-        let keep = "INSERT INTO untorn.writers (table_id, stream) VALUES ($1, $2) ON CONFLICT DO NOTHING";
-        self.execute(keep, &[&i64::from(table.0), &i64::from(stream.0)]).await?;
+        let insert = "INSERT INTO untorn.writers (table_id, stream) VALUES ($1, $2) ON CONFLICT DO NOTHING";
+        self.execute(insert, &[&i64::from(table.0), &i64::from(stream.0)]).await?;
         self.writers.get_or_insert_default().insert((table, stream));
         Ok(())
     }
 
-    /// Keeps how a table is sharded, with the transaction that is open.
-    pub async fn keep_rule(&mut self, schema: &TableSchema, rule: &str) -> Result<(), Failure> {
-        let keep = "INSERT INTO untorn.sharded (table_id, name, rule) VALUES ($1, $2, $3)
+    /// Records a table's sharding rule, in the open transaction.
+    pub async fn store_shard_rule(&mut self, schema: &TableSchema, rule: &str) -> Result<(), Failure> {
+        let upsert = "INSERT INTO untorn.sharded (table_id, name, rule) VALUES ($1, $2, $3)
                     ON CONFLICT (table_id) DO UPDATE SET name = excluded.name, rule = excluded.rule";
-        self.execute(keep, &[&i64::from(schema.table.0), &schema.name, &rule]).await.map(|_| ())
+        self.execute(upsert, &[&i64::from(schema.table.0), &schema.name, &rule]).await.map(|_| ())
     }
 
-    /// How a table is sharded that has rows here; `None` where all of it is here.
-    pub async fn rule(&mut self, table: TableId) -> Result<Option<String>, Failure> {
+    /// Returns the recorded sharding rule of a table that has rows on this server, or `None` if it is not sharded.
+    pub async fn shard_rule(&mut self, table: TableId) -> Result<Option<String>, Failure> {
         let rows = self.query("SELECT rule FROM untorn.sharded WHERE table_id = $1", &[&i64::from(table.0)]).await?;
         Ok(rows.first().map(|row| row.get(0)))
     }
 
-    /// Whether any stream is known to write to a table here.
-    pub async fn writers_of_table(&mut self, table: TableId) -> Result<bool, Failure> {
+    /// Whether any stream has written to a table on this server.
+    pub async fn has_writers(&mut self, table: TableId) -> Result<bool, Failure> {
         self.is_writer(table, SourceTabletId(u32::MAX)).await?;
-        Ok(self.writers_of(table) > 0)
+        Ok(self.writer_count(table) > 0)
     }
 
     /// The streams that have written to a table.
@@ -271,33 +265,33 @@ impl ReplicaSession {
         Ok(self.writers.iter().flat_map(|writers| writers.range(all.clone())).map(|(_, stream)| *stream).collect())
     }
 
-    /// Nothing of what was written to a table is there any more, with the transaction that is open.
-    pub async fn forget_writers_of(&mut self, table: TableId) -> Result<(), Failure> {
+    /// Deletes the bookkeeping for a table whose rows have all been removed, in the open transaction.
+    pub async fn clear_writers_of(&mut self, table: TableId) -> Result<(), Failure> {
         self.execute("DELETE FROM untorn.writers WHERE table_id = $1", &[&i64::from(table.0)]).await?;
         self.execute("DELETE FROM untorn.sharded WHERE table_id = $1", &[&i64::from(table.0)]).await?;
         self.execute("DELETE FROM untorn.unlogged WHERE table_id = $1", &[&i64::from(table.0)]).await?;
         self.execute("DELETE FROM untorn.key_overlaps WHERE table_id = $1", &[&i64::from(table.0)]).await?;
         self.are_overlaps_known = false;
-        self.writers.iter_mut().for_each(|writers| writers.retain(|(of, _)| *of != table));
+        self.writers.iter_mut().for_each(|writers| writers.retain(|(written, _)| *written != table));
         Ok(())
     }
 
-    /// How many streams write to a table, as far as was asked.
+    /// The number of streams that write to a table, according to the cache.
     #[must_use]
-    pub fn writers_of(&self, table: TableId) -> usize {
+    pub fn writer_count(&self, table: TableId) -> usize {
         let all = (table, SourceTabletId(0))..=(table, SourceTabletId(u32::MAX));
         self.writers.as_ref().map_or(0, |writers| writers.range(all).count())
     }
 
-    /// Whether the progress row is still this owner's.
+    /// Whether the progress row still belongs to this owner.
     pub async fn is_owned(&mut self, owner: &Owner) -> Result<bool, Failure> {
-        let held = "SELECT FROM untorn.progress WHERE log_id = $1 AND epoch = $2";
-        Ok(!self.query(held, &[&owner.log_id, &number(owner.epoch.0)]).await?.is_empty())
+        let query = "SELECT FROM untorn.progress WHERE log_id = $1 AND epoch = $2";
+        Ok(!self.query(query, &[&owner.log_id, &to_bigint(owner.epoch.0)]).await?.is_empty())
     }
 
-    /// Who holds locks on the replicated tables, for people.
+    /// Returns a human-readable description of who holds table locks in this database.
     pub async fn lock_holders(&mut self) -> Result<String, Failure> {
-        let held =
+        let query =
             "WITH locks AS (
                  SELECT * FROM pg_catalog.pg_locks
                  WHERE granted AND locktype = 'relation' AND mode <> 'AccessShareLock'
@@ -310,18 +304,18 @@ impl ReplicaSession {
              FROM locks l JOIN pg_catalog.pg_locks x USING (virtualtransaction)
              JOIN pg_catalog.pg_prepared_xacts p ON p.transaction = x.transactionid WHERE l.pid IS NULL
              LIMIT 3";
-        let rows = self.query(held, &[]).await?;
+        let rows = self.query(query, &[]).await?;
         let names: Vec<String> = rows.iter().map(|row| row.get(0)).collect();
         Ok(names.join("; "))
     }
 
-    /// Runs a statement, prepared once.
+    /// Executes a statement, which is prepared on first use.
     pub async fn execute(&mut self, sql: &str, parameters: &[&(dyn ToSql + Sync)]) -> Result<u64, Failure> {
         let statement = self.prepared(sql).await?;
         self.sql.execute(&statement, parameters).await
     }
 
-    /// Rows of a statement, prepared once.
+    /// Runs a query, which is prepared on first use, and returns its rows.
     pub async fn query(&mut self, sql: &str, parameters: &[&(dyn ToSql + Sync)]) -> Result<Vec<Row>, Failure> {
         let statement = self.prepared(sql).await?;
         self.sql.query(&statement, parameters).await
@@ -332,7 +326,7 @@ impl ReplicaSession {
             return Ok(statement.clone());
         }
         let statement = self.sql.prepare(sql).await?;
-        if self.statements.len() >= STATEMENTS_KEPT {
+        if self.statements.len() >= STATEMENT_CACHE_MAX {
             self.statements.clear();
         }
         self.statements.insert(sql.to_owned(), statement.clone());

@@ -1,12 +1,10 @@
-//! Taking a server over, and the one row that says how far it is.
+//! Taking over a server, and the progress row that records its position.
 //!
-//! `untorn.progress` is the truth about the server. It is compared and set by the same UPDATE, in the same transaction as
-//! the rows: so a transaction of the source is applied once or not at all, whoever crashes, and whoever was taken over
-//! finds another epoch there and changes nothing (rule "fencing").
+//! `untorn.progress` is the authoritative state of the server. A single UPDATE compares and sets it, in the same transaction as the rows. A source transaction is therefore applied at most once, whichever process crashes, and a replaced owner finds another epoch there and changes nothing (rule "fencing").
 
-use super::release;
-use super::release::PreparedOutcome;
-use crate::coordinator::ReleaseId;
+use super::joint_commit;
+use super::joint_commit::PreparedOutcome;
+use crate::coordinator::JointCommitId;
 use crate::postgres::{Failure, Sql, literal};
 use crate::problem::{Kind, Problem, Server};
 use crate::record::{Epoch, LogPosition, ReplicaTabletId};
@@ -15,10 +13,10 @@ use crate::tablet::postgres::error::ReplicaError;
 use std::time::{Duration, SystemTime};
 use tokio_postgres::Row;
 
-/// The function for readers who wait for their own writes, and its table.
+/// The SQL that creates the function with which readers wait for their own writes, and its table.
 const WAIT_FOR: &str = include_str!("wait_for.sql");
 
-/// What untorn keeps at the server.
+/// The tables that untorn maintains on the server.
 const SETUP: &str = "CREATE TABLE IF NOT EXISTS untorn.progress (
     one boolean PRIMARY KEY DEFAULT true CHECK (one),
     format integer NOT NULL,
@@ -66,46 +64,46 @@ CREATE TABLE IF NOT EXISTS untorn.skipped (
     at timestamptz NOT NULL DEFAULT now()
 );";
 
-/// The format of `untorn.progress`.
+/// The format version of `untorn.progress`.
 pub const FORMAT: i32 = 1;
 
-/// How long a lock is waited for before the transaction is tried again, and whoever holds it is named.
+/// How long to wait for a lock before the lock holder is reported and the transaction is retried.
 pub(crate) const LOCK_TIMEOUT: &str = "5s";
-/// What sessions beside an owner's call themselves: whoever takes the server over ends them.
-pub(crate) const EARLY: &str = "untorn early";
-/// How long an old owner's backend may take to end.
-const BACKEND_ENDS: Duration = Duration::from_secs(10);
+/// The `application_name` of early sessions, by which a new owner finds and terminates them.
+pub(crate) const EARLY_APPLICATION_NAME: &str = "untorn early";
+/// How long to wait for a previous owner's backend to exit.
+const TERMINATE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Whose session it is.
+/// The identity of the process that writes to the server.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Owner {
     /// The log that the server is bound to.
     pub log_id: String,
-    /// The tablet's number in it.
+    /// The tablet's ID in that log.
     pub tablet: ReplicaTabletId,
     pub epoch: Epoch,
 }
 
-/// How far the server is.
+/// The server's progress, as stored in `untorn.progress`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ProgressRow {
-    /// The first cut was released.
+    /// Whether the first cut has been committed.
     pub started: bool,
-    /// It has applied the log up to here, durably when this was read.
+    /// The log position that the server has applied. It was durable when this row was read.
     pub position: LogPosition,
 }
 
-/// What an owner before may have left prepared, where there are several servers.
+/// With several servers: how to resolve the transactions that a previous owner left prepared.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Leftovers {
-    /// The last release that was decided: it is committed. Everything else is rolled back.
-    pub last: Option<ReleaseId>,
+    /// The last decided joint commit, which is committed. All others are rolled back.
+    pub last: Option<JointCommitId>,
 }
 
-/// Takes the server over from whoever had it before, and says how far it is.
+/// Takes the server over from its previous owner, and returns its progress.
 ///
 /// # Errors
-/// What the server said, or why it is not this owner's; [`ReplicaError::ProgressMoved`] where another one was quicker.
+/// A server error, or the reason why this owner cannot have the server. [`ReplicaError::ProgressMoved`] if another owner took it over first.
 pub(crate) async fn take_over(
     sql: &mut Sql,
     owner: &Owner,
@@ -120,14 +118,14 @@ pub(crate) async fn take_over(
     };
     check_owner(sql, owner, label, &row).await?;
     if let (Some(backend), Some(started)) = (row.get::<_, Option<i32>>(4), row.get(5))
-        && !end_backend(sql, backend, started).await?
+        && !terminate_backend(sql, backend, started).await?
     {
-        let stays = format!("{label}: the session of the owner before this one, process {backend}, does not end");
-        return Err(TabletError::Indeterminate(stays.into()).into());
+        let text = format!("{label}: the session of the owner before this one, process {backend}, does not end");
+        return Err(TabletError::Indeterminate(text.into()).into());
     }
-    sql.query(END_EARLY, &[&EARLY]).await?;
-    if let Some((leftovers, gids)) = leftovers {
-        end_prepared(sql, leftovers, gids, owner.epoch).await?;
+    sql.query(TERMINATE_EARLY, &[&EARLY_APPLICATION_NAME]).await?;
+    if let Some((leftovers, gid_prefix)) = leftovers {
+        resolve_prepared(sql, leftovers, gid_prefix, owner.epoch).await?;
         if sql.text("SHOW max_prepared_transactions").await?.as_deref() == Some("0") {
             return Err(TabletError::Refused(no_prepared_transactions(label)).into());
         }
@@ -135,10 +133,10 @@ pub(crate) async fn take_over(
     let taken = "UPDATE untorn.progress SET epoch = $1, backend = pg_catalog.pg_backend_pid(), backend_start =
              (SELECT backend_start FROM pg_catalog.pg_stat_activity WHERE pid = pg_catalog.pg_backend_pid())
          WHERE log_id = $2 AND epoch <= $1 RETURNING started, position";
-    let taken = sql.query(taken, &[&number(owner.epoch.0), &owner.log_id]).await?;
+    let taken = sql.query(taken, &[&to_bigint(owner.epoch.0), &owner.log_id]).await?;
     let row = taken.first().ok_or(ReplicaError::ProgressMoved)?;
     match create_wait_for(sql).await {
-        // Replication does without it.
+        // Replication works without the function.
         Err(Failure { code, message, .. }) if !code.is_empty() => {
             tracing::warn!(
                 server = %label,
@@ -148,11 +146,11 @@ pub(crate) async fn take_over(
         }
         created => created?,
     }
-    Ok(ProgressRow { started: row.get(0), position: LogPosition(unsigned(row.get(1))) })
+    Ok(ProgressRow { started: row.get(0), position: LogPosition(from_bigint(row.get(1))) })
 }
 
 async fn create_tables(sql: &mut Sql) -> Result<(), Failure> {
-    // Whoever may not create a schema may not say IF NOT EXISTS either.
+    // Even with IF NOT EXISTS, CREATE SCHEMA requires the privilege to create a schema.
     let no_schema = "SELECT pg_catalog.to_regnamespace('untorn') IS NULL";
     if sql.text(no_schema).await?.as_deref() == Some("t") {
         sql.text("CREATE SCHEMA untorn").await?;
@@ -171,22 +169,22 @@ async fn create_tables(sql: &mut Sql) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The progress row as it is found, put there if there is none.
+/// Reads the progress row, inserting it first if there is none.
 async fn progress_row(sql: &mut Sql, owner: &Owner) -> Result<Option<Row>, Failure> {
-    let found = "SELECT log_id, tablet, epoch, format, backend, backend_start FROM untorn.progress";
-    if let Some(row) = sql.query(found, &[]).await?.into_iter().next() {
-        // A server that is read-only for now still takes what was decided before.
+    let select = "SELECT log_id, tablet, epoch, format, backend, backend_start FROM untorn.progress";
+    if let Some(row) = sql.query(select, &[]).await?.into_iter().next() {
+        // Write nothing yet, so that a temporarily read-only server can still finish what was decided earlier.
         return Ok(Some(row));
     }
-    let (log_id, tablet, epoch) = (&owner.log_id, i64::from(owner.tablet.0), number(owner.epoch.0));
+    let (log_id, tablet, epoch) = (&owner.log_id, i64::from(owner.tablet.0), to_bigint(owner.epoch.0));
     sql.query(
-        // Another owner may be as quick; where its row stands, ON CONFLICT would wait for whoever is changing it.
+        // Another owner may insert it concurrently. If its row exists, ON CONFLICT alone would wait for any transaction that is updating it.
         "INSERT INTO untorn.progress (format, log_id, tablet, epoch, started, position)
          SELECT $1::int, $2::text, $3::bigint, $4::bigint, false, 0 WHERE NOT EXISTS (SELECT FROM untorn.progress) ON CONFLICT DO NOTHING",
         &[&FORMAT, log_id, &tablet, &epoch],
     )
     .await?;
-    Ok(sql.query(found, &[]).await?.into_iter().next())
+    Ok(sql.query(select, &[]).await?.into_iter().next())
 }
 
 /// Refuses a server that belongs to another log or to a newer owner.
@@ -198,7 +196,7 @@ async fn check_owner(sql: &mut Sql, owner: &Owner, label: &Server, row: &Row) ->
         return Err(TabletError::Refused(newer.into()).into());
     }
     if log_id != owner.log_id || tablet != i64::from(owner.tablet.0) {
-        let left = sql.text(LEFT_PREPARED).await?.unwrap_or_default();
+        let rollback_sql = sql.text(LEFT_PREPARED).await?.unwrap_or_default();
         let message = format!(
             "the database belongs to another untorn: it is bound to log {log_id} as r{tablet}, this one's log is {} and its \
              tablet {}",
@@ -206,24 +204,23 @@ async fn check_owner(sql: &mut Sql, owner: &Owner, label: &Server, row: &Row) ->
         );
         let other = (label.problem(Kind::ReplicaForeign, message))
             .with_remedy("start that one with its data folder; or stop it, and begin again with a new copy, which empties the replicated tables")
-            .with_sql(format!("{left}{RESET}"));
+            .with_sql(format!("{rollback_sql}{RESET}"));
         return Err(TabletError::Refused(other).into());
     }
-    if unsigned(epoch) > owner.epoch.0 {
-        return Err(TabletError::Fenced { held: Epoch(unsigned(epoch)) }.into());
+    if from_bigint(epoch) > owner.epoch.0 {
+        return Err(TabletError::Fenced { epoch: Epoch(from_bigint(epoch)) }.into());
     }
     Ok(())
 }
 
-/// What is the matter with a server that cannot prepare transactions.
+/// Returns the problem for a server that cannot prepare transactions.
 pub(crate) fn no_prepared_transactions(server: &Server) -> Problem {
     (server.problem(Kind::Other, "the replica has several servers, and max_prepared_transactions is 0 at this one"))
         .with_remedy("change it, and restart the server")
         .with_sql("ALTER SYSTEM SET max_prepared_transactions = 10;")
 }
 
-/// Empties the replicated tables and unbinds the database from its log. The schema stays, with its owner and privileges.
-/// `TRUNCATE` would be refused where another table has a foreign key to one of them.
+/// Empties the replicated tables and unbinds the database from its log. The schema remains, with its owner and privileges. It uses `DELETE`, because `TRUNCATE` is refused if another table has a foreign key to one of them.
 pub(crate) const RESET: &str = "BEGIN;
 SET LOCAL session_replication_role = replica;
 DO $$ DECLARE t text; BEGIN FOR t IN SELECT CASE relkind WHEN 'r' THEN 'ONLY ' ELSE '' END || oid::regclass FROM pg_class \
@@ -232,42 +229,40 @@ DELETE FROM untorn.progress; DELETE FROM untorn.writers; DELETE FROM untorn.rela
 DELETE FROM untorn.sharded; DELETE FROM untorn.unlogged; DELETE FROM untorn.skipped; DELETE FROM untorn.key_overlaps;
 COMMIT;";
 
-/// The SQL that ends what any untorn left prepared in this database. Until then that keeps its locks, and nobody can empty the
-/// tables.
+/// A query for the SQL that rolls back the transactions that any untorn left prepared in this database. Until then they keep their locks, and the tables cannot be emptied.
 const LEFT_PREPARED: &str = "SELECT pg_catalog.string_agg(pg_catalog.format(E'ROLLBACK PREPARED %L;\n', gid), '')
      FROM pg_catalog.pg_prepared_xacts WHERE database = current_database() AND gid LIKE 'untorn %'";
 
-/// Ends what owners before left prepared, as the log says. Such a transaction holds the progress row, so this comes before the
-/// row is taken. Where a newer owner has prepared something, nothing is touched.
-async fn end_prepared(sql: &mut Sql, leftovers: Leftovers, gids: &str, owner: Epoch) -> Result<(), ReplicaError> {
+/// Resolves the transactions that previous owners left prepared, as the log decided. Such a transaction locks the progress row, so this runs before the row is taken over. If a newer owner has prepared one, nothing is changed.
+async fn resolve_prepared(sql: &mut Sql, leftovers: Leftovers, gid_prefix: &str, owner: Epoch) -> Result<(), ReplicaError> {
     let prepared = "SELECT gid FROM pg_catalog.pg_prepared_xacts WHERE database = current_database() ORDER BY prepared";
-    let mut ends = Vec::new();
+    let mut statements = Vec::new();
     for row in sql.query(prepared, &[]).await? {
         let gid: String = row.get(0);
-        let Some(found) = release::release_of(gids, &gid) else { continue };
-        ends.push(match release::outcome(found, leftovers.last, owner) {
-            PreparedOutcome::Newer => return Err(TabletError::Fenced { held: found.epoch }.into()),
+        let Some(found) = joint_commit::parse_gid(gid_prefix, &gid) else { continue };
+        statements.push(match joint_commit::outcome(found, leftovers.last, owner) {
+            PreparedOutcome::Newer => return Err(TabletError::Fenced { epoch: found.epoch }.into()),
             PreparedOutcome::Committed => format!("COMMIT PREPARED {}", literal(&gid)),
             PreparedOutcome::RolledBack => format!("ROLLBACK PREPARED {}", literal(&gid)),
         });
     }
-    for end in ends {
-        sql.text(&end).await?;
+    for statement in statements {
+        sql.text(&statement).await?;
     }
     Ok(())
 }
 
-/// Ends the sessions that were open beside the owner's before this one: what they wrote is written again.
-const END_EARLY: &str = "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity
+/// Terminates leftover early sessions. Their writes are applied again from the staged data.
+const TERMINATE_EARLY: &str = "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity
      WHERE application_name = $1 AND datname = current_database() AND usename = current_user
        AND pid <> pg_catalog.pg_backend_pid()";
 
-/// Ends a backend of an owner that is over, so that nothing of it is in work any more; whether it has ended.
-async fn end_backend(sql: &mut Sql, backend: i32, started: SystemTime) -> Result<bool, Failure> {
-    let still = "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity
+/// Terminates a previous owner's backend, so that none of its work is still in flight. Returns whether it has exited.
+async fn terminate_backend(sql: &mut Sql, backend: i32, started: SystemTime) -> Result<bool, Failure> {
+    let terminate = "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity
                  WHERE pid = $1 AND backend_start = $2 AND pid <> pg_catalog.pg_backend_pid()";
-    let deadline = tokio::time::Instant::now() + BACKEND_ENDS;
-    while !sql.query(still, &[&backend, &started]).await?.is_empty() {
+    let deadline = tokio::time::Instant::now() + TERMINATE_TIMEOUT;
+    while !sql.query(terminate, &[&backend, &started]).await?.is_empty() {
         if tokio::time::Instant::now() > deadline {
             return Ok(false);
         }
@@ -276,9 +271,7 @@ async fn end_backend(sql: &mut Sql, backend: i32, started: SystemTime) -> Result
     Ok(true)
 }
 
-/// What every session that writes sets. With `row_security` off, the server refuses a statement from which a policy would silently
-/// hide rows. Plans are made once, perhaps while a table is small, and must look rows up by an index all the same. Without
-/// sequential scans the planner has no choice, but its estimates would have every statement compiled: `jit` is off.
+/// The settings of every writing session. With `row_security` off, the server refuses a statement from which a policy would silently hide rows. Plans are cached, possibly while a table is small, and must still use an index, so sequential scans are disabled. That inflates the cost estimates and would trigger JIT compilation for every statement, so `jit` is off.
 pub(crate) fn settings(lock_timeout: &str, durable: bool) -> String {
     let synchronous = if durable { "on" } else { "off" };
     format!(
@@ -288,16 +281,16 @@ pub(crate) fn settings(lock_timeout: &str, durable: bool) -> String {
     )
 }
 
-/// PostgreSQL has no unsigned numbers; ours stay far below its largest.
-pub(crate) fn number(number: u64) -> i64 {
+/// Converts to `bigint`. PostgreSQL has no unsigned integers, but untorn's values stay far below its maximum.
+pub(crate) fn to_bigint(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
-pub(crate) fn unsigned(number: i64) -> u64 {
+pub(crate) fn from_bigint(number: i64) -> u64 {
     u64::try_from(number).unwrap_or_default()
 }
 
-/// Creates `untorn.wait_for`, unless it is there as this version has it.
+/// Creates `untorn.wait_for`, unless this version's definition already exists.
 async fn create_wait_for(sql: &mut Sql) -> Result<(), Failure> {
     let is_current =
         "SELECT FROM pg_catalog.pg_proc WHERE proname = 'wait_for' AND pronamespace = 'untorn'::pg_catalog.regnamespace

@@ -1,59 +1,57 @@
-//! How many decisions become one transaction of the server's.
+//! Chooses how many decisions become one server transaction.
 
 use crate::coordinator::Decided;
 use crate::limits::{REPLICA_GROUP_DECISIONS, REPLICA_GROUP_ROWS};
 
-/// Where about `most` of the decisions from `from` on end: all of one position stay together, for they are one cut.
-pub(crate) fn group_end(work: &[Decided], from: usize, most: usize) -> usize {
-    match work.get(from + most) {
+/// Returns the end of a group of about `limit` decisions that starts at `from`. Decisions with the same position stay together, because they form one cut.
+pub(crate) fn group_end(work: &[Decided], from: usize, limit: usize) -> usize {
+    match work.get(from + limit) {
         None => work.len(),
-        Some(first_left_out) => {
-            let whole = work.partition_point(|decided| decided.position < first_left_out.position);
-            if whole > from {
-                whole
+        Some(first_excluded) => {
+            let boundary = work.partition_point(|decided| decided.position < first_excluded.position);
+            if boundary > from {
+                boundary
             } else {
-                work.partition_point(|decided| decided.position <= first_left_out.position)
+                work.partition_point(|decided| decided.position <= first_excluded.position)
             }
         }
     }
 }
 
-/// Learns from the groups that went how many rows a decision changes. Many decisions share a commit, and a row that several
-/// of them write is written once. But the server cannot clean up after a transaction before it has ended: in one that changes
-/// much of a table, pages fill up, rows move to others, and every index is written, too.
+/// Estimates from past groups how many rows a decision changes. In a large group many decisions share one commit, and a row that several of them write is written once. But the server cannot prune dead rows until the transaction ends: if it changes much of a table, pages fill up, rows move to other pages, and every index must be updated too.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct GroupSize {
-    rows_each: f64,
+    rows_per_decision: f64,
 }
 
-/// Decisions that tell more than all before them.
-const TELLING: f64 = 256.0;
+/// The number of decisions in a group that fully replaces the previous estimate.
+const FULL_WEIGHT_DECISIONS: f64 = 256.0;
 
 impl Default for GroupSize {
     fn default() -> Self {
-        // Until one is known, the first is kept small.
-        Self { rows_each: REPLICA_GROUP_ROWS as f64 / TELLING }
+        // Without an estimate, keep the first group small.
+        Self { rows_per_decision: REPLICA_GROUP_ROWS as f64 / FULL_WEIGHT_DECISIONS }
     }
 }
 
 impl GroupSize {
-    /// A group of so many decisions changed so many rows.
+    /// Updates the estimate with a group's number of decisions and changed rows.
     pub(crate) fn learn(&mut self, decisions: usize, rows: u64) {
         if decisions > 0 {
-            let each = rows as f64 / decisions as f64;
-            // A few large ones tell as much as many small ones.
-            let weight = (decisions as f64 / TELLING).max(rows as f64 / REPLICA_GROUP_ROWS as f64).min(1.0);
-            self.rows_each += weight * (each - self.rows_each);
+            let average = rows as f64 / decisions as f64;
+            // A few large decisions weigh as much as many small ones.
+            let weight = (decisions as f64 / FULL_WEIGHT_DECISIONS).max(rows as f64 / REPLICA_GROUP_ROWS as f64).min(1.0);
+            self.rows_per_decision += weight * (average - self.rows_per_decision);
         }
     }
 
-    /// Where the group from here on ends.
+    /// Returns the end of the group that starts at `from`.
     pub(crate) fn end(self, work: &[Decided], from: usize) -> usize {
-        let most = REPLICA_GROUP_ROWS as f64 / self.rows_each.max(1e-3);
-        let most = (most as usize).clamp(1, REPLICA_GROUP_DECISIONS);
-        // A few that are left get no transaction of their own.
-        let left = work.len().saturating_sub(from);
-        if left <= most + most / 2 { work.len() } else { group_end(work, from, most) }
+        let limit = REPLICA_GROUP_ROWS as f64 / self.rows_per_decision.max(1e-3);
+        let limit = (limit as usize).clamp(1, REPLICA_GROUP_DECISIONS);
+        // A small remainder does not get a transaction of its own.
+        let remaining = work.len().saturating_sub(from);
+        if remaining <= limit + limit / 2 { work.len() } else { group_end(work, from, limit) }
     }
 }
 

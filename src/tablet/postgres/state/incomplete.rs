@@ -1,6 +1,6 @@
-//! Tables of which the servers do not show all that the source has. A copy makes each of them whole again.
+//! Tracks the tables whose contents on the servers are incomplete compared with the source. A copy repairs each of them.
 
-use super::table_parts::{PartSwitch, TableParts, seen_tables};
+use super::table_parts::{PartSwitch, TableParts, visible_tables};
 use crate::postgres::Failure;
 use crate::record::{TableId, TableSchema};
 use crate::tablet::TabletError;
@@ -16,23 +16,23 @@ use tokio::sync::watch;
 
 #[derive(Default)]
 pub(crate) struct IncompleteTables {
-    /// Parts of tables that the server does not show.
+    /// The table parts that are hidden, so that writes to them are not applied.
     hidden: Mutex<Arc<TableParts>>,
-    /// Tables that lost their rows with a crash of the server, and wait for them.
+    /// Tables that lost their rows in a server crash and are waiting for a copy.
     emptied: watch::Sender<EmptiedTables>,
-    /// Tables that lack rows which the source changed, until their copy is shown.
+    /// Tables that lack rows which the source changed, until their copy is visible.
     lacking_rows: Mutex<BTreeSet<TableId>>,
     /// Tables in which two source servers had the same key, as of the last group.
     overlaps: Mutex<Arc<TableProblems>>,
 }
 
 impl IncompleteTables {
-    /// The parts that are not seen, as of the last group.
+    /// Returns the hidden parts, as of the last group.
     pub(crate) fn hidden(&self) -> Arc<TableParts> {
         Arc::clone(&self.hidden.lock())
     }
 
-    /// Where that is news, `on_change` runs before anybody can read it.
+    /// Sets the hidden parts. If they changed, `on_change` runs before the new value can be read.
     pub(crate) fn set_hidden(&self, hidden: TableParts, on_change: impl FnOnce()) {
         let mut known = self.hidden.lock();
         if **known != hidden {
@@ -41,13 +41,13 @@ impl IncompleteTables {
         }
     }
 
-    /// Whether rows of the table are missing and on their way.
+    /// Whether the table lacks rows that a pending copy will supply.
     pub(crate) fn awaits_rows(&self, table: TableId) -> bool {
         let is_emptied = self.emptied.borrow().contains_key(&table);
         is_emptied || self.lacking_rows.lock().contains(&table)
     }
 
-    /// Where that is news, `on_change` runs before anybody can read it.
+    /// Adds tables that lack rows. If any is new, `on_change` runs before the new value can be read.
     pub(crate) fn add_lacking_rows(&self, tables: impl Iterator<Item = TableId>, on_change: impl FnOnce()) {
         let mut lacking_rows = self.lacking_rows.lock();
         let known = lacking_rows.len();
@@ -57,11 +57,11 @@ impl IncompleteTables {
         }
     }
 
-    /// These copies are shown; whether one of them had been waited for.
-    pub(crate) fn note_shown_copies(&self, shown: &[PartSwitch]) -> bool {
+    /// Records that these copies are now visible. Returns whether any of their tables was waiting for rows.
+    pub(crate) fn note_visible_copies(&self, switches: &[PartSwitch]) -> bool {
         let mut lacking_rows = self.lacking_rows.lock();
         let known = lacking_rows.len();
-        lacking_rows.retain(|table| !shown.iter().any(|part| part.brings(*table)));
+        lacking_rows.retain(|table| !switches.iter().any(|part| part.is_copy_of(*table)));
         lacking_rows.len() < known
     }
 
@@ -69,49 +69,49 @@ impl IncompleteTables {
         Arc::clone(&self.overlaps.lock())
     }
 
-    /// Must run before a group counts as applied, so that the status is never ahead of it.
-    pub(crate) async fn find_overlaps(&self, session: &mut Sessions) -> Result<(), Failure> {
+    /// Reloads the key overlaps. Must run before a group counts as applied, so that the status never reports a group without its overlaps.
+    pub(crate) async fn refresh_overlaps(&self, session: &mut Sessions) -> Result<(), Failure> {
         if let Some(overlaps) = session.changed_overlaps().await? {
             *self.overlaps.lock() = Arc::new(overlaps);
         }
         Ok(())
     }
 
-    /// The tables that a crash has emptied, and that wait for their rows.
+    /// Returns the tables that a crash has emptied and that are waiting for a copy.
     pub(crate) fn emptied(&self) -> EmptiedTables {
         self.emptied.borrow().clone()
     }
 
-    /// Looks which tables a crash has emptied; the inner error is the server's.
-    pub(crate) async fn find_emptied<S: Store>(
+    /// Queries which tables a crash has emptied. The inner error is the server's.
+    pub(crate) async fn refresh_emptied<S: Store>(
         &self,
         staging: &Engine<S>,
         session: &mut Sessions,
     ) -> Result<Result<(), Failure>, TabletError> {
-        let (seen, mut newest) = (seen_tables(staging), BTreeMap::new());
-        for schema in staging.learned().await?.into_iter().filter(|schema| seen.contains(&schema.table)) {
+        let (visible, mut newest) = (visible_tables(staging), BTreeMap::new());
+        for schema in staging.known_schemas().await?.into_iter().filter(|schema| visible.contains(&schema.table)) {
             newest.insert(schema.table, schema);
         }
         let tables: Vec<TableSchema> = newest.into_values().collect();
         let mut emptied = EmptiedTables::new();
         for server in 0..session.count() {
-            match session.at(server).emptied(&tables).await {
-                Ok(here) => emptied.extend(here),
+            match session.at(server).emptied_tables(&tables).await {
+                Ok(on_server) => emptied.extend(on_server),
                 Err(failure) => return Ok(Err(failure)),
             }
         }
         self.emptied.send_if_modified(|known| {
-            let is_other = *known != emptied;
+            let has_changed = *known != emptied;
             *known = emptied;
-            is_other
+            has_changed
         });
         Ok(Ok(()))
     }
 
-    /// Waits until others than these wait for their rows.
-    pub(crate) async fn other_emptied_tables(&self, known: &[String]) -> Vec<String> {
+    /// Waits until the emptied tables differ from `known`, and returns them.
+    pub(crate) async fn wait_for_emptied_change(&self, known: &[String]) -> Vec<String> {
         let mut emptied = self.emptied.subscribe();
-        let other = emptied.wait_for(|emptied| !emptied.values().eq(known)).await;
-        other.map(|emptied| emptied.values().cloned().collect()).unwrap_or_default()
+        let changed = emptied.wait_for(|emptied| !emptied.values().eq(known)).await;
+        changed.map(|emptied| emptied.values().cloned().collect()).unwrap_or_default()
     }
 }

@@ -1,4 +1,4 @@
-//! Which large transactions are on their way, and how much of them is written.
+//! Tracks the large transactions that are in progress, and how much of each has been written early.
 
 use crate::coordinator::Decided;
 use crate::limits::REPLICA_GROUP_ROWS;
@@ -14,80 +14,80 @@ use std::time::Instant;
 use tokio::sync::Notify;
 use tracing::debug;
 
-/// Large transactions, from their first chunk until they are applied or not worth it any more.
+/// The large transactions, from their first chunk until they are applied or early writing is abandoned.
 #[derive(Default)]
 pub(crate) struct LargeTransactions {
-    pub(crate) coming: Mutex<BTreeMap<StreamedTransaction, LargeTransaction>>,
-    /// There is more of one.
-    pub(crate) more: Notify,
-    /// Whoever writes holds it.
+    pub(crate) pending: Mutex<BTreeMap<StreamedTransaction, LargeTransaction>>,
+    /// Notified when there may be more to write.
+    pub(crate) wake: Notify,
+    /// The early session. The task that writes to it holds the lock.
     pub(crate) open: tokio::sync::Mutex<Option<EarlySession>>,
 }
 
-/// What has come of a transaction.
+/// What has been received of a transaction.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LargeTransaction {
     /// The number of its newest chunk.
     pub(crate) newest: u64,
-    /// How much its chunks write, all together.
+    /// The total number of writes in its chunks.
     pub(crate) writes: usize,
-    /// What that rests on.
+    /// The stream position that must be applied before its newest chunk is written.
     pub(crate) follows: OpId,
     /// The branch that has adopted the chunks.
     pub(crate) branch: Option<BranchId>,
-    /// Some of it was written.
-    pub(crate) has_begun: bool,
-    /// It is decided, and its turn has come: whoever applies it takes the session.
+    /// Whether any of it has been written.
+    pub(crate) has_started: bool,
+    /// Whether it is decided and about to be applied. The task that applies it takes the session.
     pub(crate) is_due: bool,
 }
 
 impl LargeTransaction {
-    /// Whether it writes more than an ordinary group: the rest of a smaller one takes less than opening a session.
+    /// Whether it writes more than an ordinary group. Writing a smaller one takes less time than opening a session.
     pub(crate) fn is_large(&self) -> bool {
         self.writes > REPLICA_GROUP_ROWS
     }
 }
 
-/// A session whose transaction holds what is written of one of the source's.
+/// A session whose open transaction contains the early writes of one source transaction.
 pub(crate) struct EarlySession {
-    pub(crate) of: StreamedTransaction,
+    pub(crate) streamed: StreamedTransaction,
     pub(crate) session: Sessions,
     pub(crate) written: WrittenChunks,
     /// The tables that it wrote to.
     pub(crate) tables: BTreeSet<TableId>,
-    /// When it was written to.
-    pub(crate) used: Instant,
+    /// When the session last wrote.
+    pub(crate) last_write: Instant,
 }
 
 /// A session that has written the beginning of a decided transaction.
 pub(crate) struct EarlyWrites {
     pub(crate) session: Sessions,
-    pub(crate) written: WrittenBeginning,
+    pub(crate) written: WrittenPrefix,
 }
 
-/// The beginning of a decided transaction.
-pub(crate) struct WrittenBeginning {
+/// The beginning of a decided transaction, which was written early.
+pub(crate) struct WrittenPrefix {
     pub(crate) branch: BranchId,
-    /// The number of the last chunk of it.
-    pub(crate) chunks: u64,
+    /// The number of the last chunk that was written.
+    pub(crate) last_chunk: u64,
     pub(crate) tables: BTreeSet<TableId>,
-    /// Other streams' transactions stand before it in its group.
-    pub(crate) behind_others: bool,
+    /// Whether transactions of other streams precede it in its group.
+    pub(crate) follows_other_streams: bool,
 }
 
-impl WrittenBeginning {
-    /// What other streams wrote before it was written after it: that may not be the same rows.
+impl WrittenPrefix {
+    /// Fails if other streams write to these tables too. Their earlier transactions were written after this one, so they must not touch the same rows.
     pub(crate) async fn refuse_shared(&self, session: &mut Sessions) -> Result<(), ReplicaError> {
         for table in &self.tables {
             if session.first().all_writers_of(*table).await?.len() > 1 {
-                return Err(Failure::lost("other streams write to a table that was written early").into());
+                return Err(Failure::connection("other streams write to a table that was written early").into());
             }
         }
         Ok(())
     }
 }
 
-/// Why a transaction is not written early, for people.
+/// A human-readable reason why a transaction is not written early.
 pub(crate) struct AbandonReason(String);
 
 impl AbandonReason {
@@ -103,123 +103,122 @@ impl<E: Into<ReplicaError>> From<E> for AbandonReason {
 }
 
 impl LargeTransactions {
-    pub(crate) fn coming(&self) -> MutexGuard<'_, BTreeMap<StreamedTransaction, LargeTransaction>> {
-        self.coming.lock()
+    pub(crate) fn pending(&self) -> MutexGuard<'_, BTreeMap<StreamedTransaction, LargeTransaction>> {
+        self.pending.lock()
     }
 
-    /// A chunk was staged. One that is not a transaction's first counts only if those before it did.
-    pub(crate) fn staged(&self, of: StreamedTransaction, number: u64, writes: usize, follows: Option<OpId>) {
+    /// Records a staged chunk. A later chunk is tracked only if the transaction's earlier chunks were.
+    pub(crate) fn on_chunk_staged(&self, streamed: StreamedTransaction, number: u64, writes: usize, follows: Option<OpId>) {
         let Some(follows) = follows else { return };
-        let mut coming = self.coming();
+        let mut pending = self.pending();
         if number == 1 {
-            // What other connections of the stream brought and nobody adopted is gone.
-            coming.retain(|other, is| other.0 != of.0 || other.1 == of.1 || is.branch.is_some());
-            coming.insert(
-                of,
-                LargeTransaction { newest: 1, writes, follows, branch: None, has_begun: false, is_due: false },
+            // Chunks from the stream's other connections that no branch adopted have been discarded.
+            pending.retain(|other, large| other.0 != streamed.0 || other.1 == streamed.1 || large.branch.is_some());
+            pending.insert(
+                streamed,
+                LargeTransaction { newest: 1, writes, follows, branch: None, has_started: false, is_due: false },
             );
-        } else if let Some(known) = coming.get_mut(&of) {
+        } else if let Some(known) = pending.get_mut(&streamed) {
             (known.newest, known.follows) = (number, follows);
             known.writes += writes;
         }
-        if coming.get(&of).is_some_and(LargeTransaction::is_large) {
-            self.more.notify_one();
+        if pending.get(&streamed).is_some_and(LargeTransaction::is_large) {
+            self.wake.notify_one();
         }
     }
 
-    /// Chunks were thrown away.
-    pub(crate) fn dropped(&self, DropChunks { stream, dropped, .. }: &DropChunks) {
-        let of = (*stream, dropped.connection, dropped.xid);
-        let mut coming = self.coming();
-        if dropped.sub_xid.is_none() || coming.get(&of).is_some_and(|is| is.has_begun) {
-            coming.remove(&of);
+    /// Records that chunks were discarded.
+    pub(crate) fn on_chunks_dropped(&self, DropChunks { stream, dropped, .. }: &DropChunks) {
+        let streamed = (*stream, dropped.connection, dropped.xid);
+        let mut pending = self.pending();
+        if dropped.sub_xid.is_none() || pending.get(&streamed).is_some_and(|large| large.has_started) {
+            pending.remove(&streamed);
         }
     }
 
-    /// Branches were stored: some of them perhaps with chunks that came before.
-    pub(crate) fn adopted(&self, adopted: Vec<(StreamedTransaction, BranchId)>) {
-        for (of, branch) in adopted {
-            if let Some(coming) = self.coming().get_mut(&of) {
-                coming.branch = Some(branch);
+    /// Records that stored branches have adopted earlier chunks.
+    pub(crate) fn on_adopted(&self, adopted: Vec<(StreamedTransaction, BranchId)>) {
+        for (streamed, branch) in adopted {
+            if let Some(large) = self.pending().get_mut(&streamed) {
+                large.branch = Some(branch);
             }
         }
     }
 
-    /// A stream's puller begins anew.
+    /// Records that a stream's puller has restarted, which discards its unadopted chunks.
     pub(crate) fn puller_restarted(&self, stream: SourceTabletId) {
-        self.coming().retain(|of, is| of.0 != stream || is.branch.is_some());
+        self.pending().retain(|streamed, large| streamed.0 != stream || large.branch.is_some());
     }
 
-    /// What was written rests on what is no more: another session of the owner's, or other parts of tables that are shown.
+    /// Abandons all early writes, because their basis has changed: the owner has a new session, or other table parts are visible.
     pub(crate) fn clear(&self) {
-        self.coming().clear();
+        self.pending().clear();
     }
 
-    pub(crate) fn give_up(&self, of: StreamedTransaction, why: &AbandonReason) {
-        let (stream, _, xid) = of;
-        if self.coming().remove(&of).is_some() {
+    pub(crate) fn abandon(&self, streamed: StreamedTransaction, why: &AbandonReason) {
+        let (stream, _, xid) = streamed;
+        if self.pending().remove(&streamed).is_some() {
             debug!(%stream, xid, why = why.0, "a large transaction is written once it is decided, not before");
         }
     }
 
-    /// The transaction that is written next, or further.
+    /// Returns the transaction to start or continue writing.
     pub(crate) fn next(
         &self,
         after: Option<(StreamedTransaction, WrittenChunks)>,
     ) -> Option<(StreamedTransaction, LargeTransaction)> {
-        let coming = self.coming();
-        if let Some((of, written)) = after
-            && let Some(is) = coming.get(&of)
+        let pending = self.pending();
+        if let Some((streamed, written)) = after
+            && let Some(state) = pending.get(&streamed)
         {
-            // One at a time: this one's session holds what is written of it.
-            return (!is.is_due && is.newest > written.through).then_some((of, *is));
+            // Only one at a time: the early session already contains this one's writes.
+            return (!state.is_due && state.newest > written.through).then_some((streamed, *state));
         }
-        let large = |(_, is): &(&StreamedTransaction, &LargeTransaction)| !is.is_due && is.is_large();
-        coming.iter().find(large).map(|(of, is)| (*of, *is))
+        let is_candidate = |(_, state): &(&StreamedTransaction, &LargeTransaction)| !state.is_due && state.is_large();
+        pending.iter().find(is_candidate).map(|(streamed, state)| (*streamed, *state))
     }
 
-    /// Whether a transaction's turn is still to come.
-    pub(crate) fn is_coming(&self, of: StreamedTransaction) -> bool {
-        self.coming().get(&of).is_some_and(|is| !is.is_due)
+    /// Whether a transaction is tracked and not yet due.
+    pub(crate) fn is_pending(&self, streamed: StreamedTransaction) -> bool {
+        self.pending().get(&streamed).is_some_and(|large| !large.is_due)
     }
 
-    /// Whether to go on with a transaction; from here on some of it is written.
-    pub(crate) fn start_writing(&self, of: StreamedTransaction) -> bool {
-        let mut coming = self.coming();
-        let is = coming.get_mut(&of).filter(|is| !is.is_due);
-        is.map(|is| is.has_begun = true).is_some()
+    /// Marks a transaction as partly written, and returns whether to continue writing it.
+    pub(crate) fn start_writing(&self, streamed: StreamedTransaction) -> bool {
+        let mut pending = self.pending();
+        let large = pending.get_mut(&streamed).filter(|is| !is.is_due);
+        large.map(|is| is.has_started = true).is_some()
     }
 
-    /// Which of these decisions' transactions is written early, and its branch.
-    pub(crate) fn place(&self, work: &[Decided]) -> Option<(usize, StreamedTransaction, BranchId)> {
-        let coming = self.coming();
-        let begun = coming.iter().filter(|(_, is)| is.has_begun).find_map(|(of, is)| Some((*of, is.branch?)));
-        let (of, branch) = begun?;
-        let place = work.iter().position(|decided| decided.work.branches().contains(&branch))?;
-        Some((place, of, branch))
+    /// Finds the transaction that is being written early among these decisions. Returns its index, its ID and its branch.
+    pub(crate) fn find_early(&self, work: &[Decided]) -> Option<(usize, StreamedTransaction, BranchId)> {
+        let pending = self.pending();
+        let started = pending.iter().filter(|(_, large)| large.has_started).find_map(|(streamed, is)| Some((*streamed, is.branch?)));
+        let (streamed, branch) = started?;
+        let index = work.iter().position(|decided| decided.work.branches().contains(&branch))?;
+        Some((index, streamed, branch))
     }
 
-    /// Where a group of decisions ends, so that a transaction that is written early begins the next: what other streams wrote
-    /// before it is to be there first.
+    /// Adjusts the end of a group so that a transaction that is written early starts a group of its own: earlier writes of other streams must be committed first.
     pub(crate) fn group_end(&self, work: &[Decided], from: usize, end: usize) -> usize {
-        let Some((place, ..)) = self.place(work.get(from..end).unwrap_or_default()) else { return end };
-        let position = work[from + place].position;
-        let begins = work.partition_point(|decided| decided.position < position);
-        if begins > from { begins } else { work.partition_point(|decided| decided.position <= position).min(end) }
+        let Some((index, ..)) = self.find_early(work.get(from..end).unwrap_or_default()) else { return end };
+        let position = work[from + index].position;
+        let start = work.partition_point(|decided| decided.position < position);
+        if start > from { start } else { work.partition_point(|decided| decided.position <= position).min(end) }
     }
 
-    /// These decisions are applied.
-    pub(crate) fn applied(&self, work: &[Decided]) {
-        let mut coming = self.coming();
-        if coming.values().any(|is| is.branch.is_some()) {
+    /// Stops tracking the transactions that these decisions have applied.
+    pub(crate) fn on_applied(&self, work: &[Decided]) {
+        let mut pending = self.pending();
+        if pending.values().any(|large| large.branch.is_some()) {
             let applied: BTreeSet<BranchId> =
                 work.iter().flat_map(|decided| decided.work.branches()).copied().collect();
-            coming.retain(|_, is| is.branch.is_none_or(|branch| !applied.contains(&branch)));
+            pending.retain(|_, large| large.branch.is_none_or(|branch| !applied.contains(&branch)));
         }
     }
 }
 
-/// The chunks that a batch's branches adopt.
+/// Returns the streamed transactions whose chunks a batch's branches adopt.
 pub(crate) fn adoptions(batch: &ProvisionalBatch) -> Vec<(StreamedTransaction, BranchId)> {
     let adopted = batch.branches.iter().filter_map(|writes| Some((writes.adopt.as_ref()?, writes.branch)));
     adopted.map(|(adopt, branch)| ((batch.stream, adopt.connection, adopt.xid), branch)).collect()

@@ -1,10 +1,10 @@
-//! What is known in memory of the servers and of what is staged for them.
+//! The in-memory state about the servers and the data that is staged for them.
 
 pub mod applied;
 pub mod group_size;
 mod incomplete;
 pub mod large_transactions;
-pub mod shapes;
+pub mod table_cache;
 pub mod table_parts;
 
 use crate::coordinator::Decided;
@@ -18,9 +18,9 @@ use crate::tablet::postgres::sessions::all_servers::Sessions;
 use crate::tablet::postgres::sessions::take_over::{Owner, ProgressRow};
 use crate::tablet::postgres::tables::catalog_watch::CatalogWatch;
 use crate::tablet::postgres::tables::find::MissingPolicy;
-use crate::tablet::postgres::tables::shape::ShapeCache;
+use crate::tablet::postgres::tables::info::TableCache;
 use crate::tablet::store::Store;
-use crate::tablet::{Applied, Releases, TabletError};
+use crate::tablet::{Applied, JointCommitLog, TabletError};
 use applied::{AppliedDecisions, DurableProgress};
 use futures::future::BoxFuture;
 use group_size::GroupSize;
@@ -31,18 +31,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// Decisions whose records are deleted beside one call: more than a call brings, so that what waits becomes less.
-pub(crate) const FORGOTTEN_AT_ONCE: usize = 2 * APPLY_BATCH_DECISIONS;
+/// The number of decisions whose staged records are deleted during one call. It is more than one call delivers, so that a backlog shrinks.
+pub(crate) const CLEANUP_BATCH_DECISIONS: usize = 2 * APPLY_BATCH_DECISIONS;
 
-/// The staging part, deleting what the server has.
-type Forgetting = BoxFuture<'static, Result<Applied, TabletError>>;
+/// A pending deletion of staged records that are durable on the server.
+type Cleanup = BoxFuture<'static, Result<Applied, TabletError>>;
 
-/// How a server is written to.
+/// Options for writing to a server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReplicaOptions {
-    /// Whether a commit waits until the server has it on disk.
+    /// Whether a commit waits until the server has flushed it.
     pub synchronous_commit: bool,
-    /// What is done about tables and columns that the server lacks.
+    /// How to handle tables and columns that the server lacks.
     pub missing: MissingPolicy,
 }
 
@@ -52,63 +52,62 @@ impl Default for ReplicaOptions {
     }
 }
 
-/// Streams by name; empty where they are not shown in their order.
+/// The names of the streams. Empty if transactions do not become visible in stream order.
 pub(crate) type StreamNames = BTreeMap<SourceTabletId, String>;
 
-/// A database of a PostgreSQL server as a replica tablet.
+/// A PostgreSQL database as a replica tablet.
 pub struct PostgresTablet<S: Store> {
     pub(super) staging: Engine<S>,
     pub(super) servers: Servers,
-    releases: Mutex<Option<Arc<dyn Releases>>>,
-    pub(super) names: Mutex<StreamNames>,
+    commit_log: Mutex<Option<Arc<dyn JointCommitLog>>>,
+    pub(super) stream_names: Mutex<StreamNames>,
     pub(super) options: ReplicaOptions,
-    shapes: Mutex<ShapeCache>,
+    table_cache: Mutex<TableCache>,
     pub(super) catalogs: tokio::sync::Mutex<Vec<CatalogWatch>>,
-    /// The statements that create the sources' types, by the names that the log has for them.
+    /// The statements that create the sources' types, keyed by their names in the transaction log.
     pub(super) create_types: Mutex<BTreeMap<String, String>>,
     pub(super) incomplete: IncompleteTables,
     pub(super) server: tokio::sync::Mutex<ServerState>,
     pub(super) large_transactions: LargeTransactions,
-    /// It is noted that the server has the copies that are shown up to here: their rows need not be staged any more.
-    pub(super) copied: watch::Sender<LogPosition>,
-    /// What readers of the server see at least; set after every call that moved it.
-    pub(super) shown: watch::Sender<LogPosition>,
+    /// The position up to which copies are recorded as durable on the server, so that their staged rows can be deleted.
+    pub(super) durable_copies: watch::Sender<LogPosition>,
+    /// A lower bound of the position that readers of the server see. Updated after every call that advances it.
+    pub(super) visible: watch::Sender<LogPosition>,
 }
 
-/// What is known of the server. One call at a time has it.
+/// The known state of the server. Only one call at a time has access to it.
 #[derive(Default)]
 pub struct ServerState {
     pub(crate) owner: Option<Owner>,
-    /// `None` before the first, and after one was lost.
+    /// `None` until the first session is opened, and after a session is lost.
     pub(crate) session: Option<Sessions>,
     pub(crate) progress: ProgressRow,
-    pub(crate) size: GroupSize,
-    /// The log was heard up to here; the decisions up to here are applied, there or, before the first cut, here.
-    pub(crate) heard: LogPosition,
-    /// Applied at the server, and staged here until that is durable there.
-    pub(crate) unforgotten: AppliedDecisions,
-    /// How far the staging part said that it has forgotten durably.
-    pub(crate) forgotten: LogPosition,
-    /// What it is forgetting now: nobody waits for it before the next decisions are visible.
-    pub(crate) forgetting: Option<Forgetting>,
-    /// Something was committed since the last barrier, and commits do not wait for the disk. The first cut may hold copied
-    /// rows and no decision.
-    pub(crate) unwritten: bool,
-    /// A copy is on its way.
-    pub(crate) copying: bool,
-    /// Rows of copies may be staged that the server has since this position, perhaps not durably.
-    pub(crate) copied: Option<LogPosition>,
+    pub(crate) group_size: GroupSize,
+    /// The log position up to which decisions have been received and applied: on the server or, before the first cut, in the staging store.
+    pub(crate) received: LogPosition,
+    /// The decisions that the server has applied. They stay staged until they are durable there.
+    pub(crate) awaiting_cleanup: AppliedDecisions,
+    /// The position up to which the staging store has reported its cleanup as durable.
+    pub(crate) cleaned_up: LogPosition,
+    /// The cleanup in progress. It does not delay the visibility of the next decisions.
+    pub(crate) cleanup: Option<Cleanup>,
+    /// Whether an asynchronous commit has happened since the last sync. This may be a first cut with copied rows and no decisions.
+    pub(crate) needs_sync: bool,
+    /// Whether a copy is in progress.
+    pub(crate) is_copying: bool,
+    /// The position at which the server received, perhaps not durably, copies whose rows may still be staged.
+    pub(crate) copies_applied_at: Option<LogPosition>,
     /// The transaction that the server refuses.
     pub(crate) refused: Option<RefusedTransaction>,
-    /// The refused transactions that somebody said to skip: one position may have several.
-    pub(crate) skip: BTreeSet<TransactionId>,
-    /// Skipped and not yet noted at the server: position, transaction, cause.
+    /// The refused transactions that an operator chose to skip. One position may have several.
+    pub(crate) to_skip: BTreeSet<TransactionId>,
+    /// The skips that are not yet recorded on the server: position, transaction and cause.
     pub(crate) skipped: Vec<(LogPosition, TransactionId, String)>,
 }
 
-/// The refused transaction among the decisions that it was handed over with.
+/// The refused transaction, as an index into the decisions that it was delivered with.
 pub(crate) struct RefusedTransaction {
-    pub(crate) number: usize,
+    pub(crate) index: usize,
     pub(crate) work: Arc<[Decided]>,
 }
 
@@ -118,82 +117,81 @@ impl ServerState {
         self.owner.clone().ok_or_else(unknown)
     }
 
-    /// What it has applied so far is durable there.
+    /// Records that everything applied so far is durable on the server.
     pub(crate) fn note_durable(&mut self) {
-        self.unforgotten.note_durable(DurableProgress { through: self.heard, progress: self.progress.position });
+        self.awaiting_cleanup.note_durable(DurableProgress { through: self.received, progress: self.progress.position });
     }
 
-    /// The skips up to here are noted at the server.
-    pub(crate) fn forget_skipped(&mut self, noted: LogPosition) {
-        for (_, transaction, _) in self.skipped.extract_if(.., |(position, ..)| *position <= noted) {
-            self.skip.remove(&transaction);
+    /// Removes the skips up to `recorded`, which are now recorded on the server.
+    pub(crate) fn remove_recorded_skips(&mut self, recorded: LogPosition) {
+        for (_, transaction, _) in self.skipped.extract_if(.., |(position, ..)| *position <= recorded) {
+            self.to_skip.remove(&transaction);
         }
     }
 
-    pub(crate) fn admit(&self, owner: Epoch) -> Result<(), TabletError> {
+    pub(crate) fn check_epoch(&self, owner: Epoch) -> Result<(), TabletError> {
         let held = self.owner()?.epoch;
         match owner {
-            owner if owner < held => Err(TabletError::Fenced { held }),
+            owner if owner < held => Err(TabletError::Fenced { epoch: held }),
             owner if owner > held => Err(TabletError::Indeterminate("its owner has not announced itself yet".into())),
             _ => Ok(()),
         }
     }
 
-    /// Readers of the server see everything up to here.
+    /// The position up to which readers of the server see everything.
     pub(crate) fn visible_position(&self) -> LogPosition {
-        if self.progress.started { self.heard } else { LogPosition::default() }
+        if self.progress.started { self.received } else { LogPosition::default() }
     }
 }
 
 impl<S: Store> PostgresTablet<S> {
-    /// A tablet that stages in `staging` and applies to the servers.
+    /// Creates a tablet that stages in `staging` and applies to `servers`.
     #[must_use]
     pub fn new(staging: Engine<S>, servers: Servers, options: ReplicaOptions) -> Self {
-        // A release is prepared, and that is always durable.
+        // A joint commit uses prepared transactions, which are always durable.
         let synchronous_commit = options.synchronous_commit || servers.targets().count() > 1;
         Self {
             staging,
             catalogs: servers.targets().cloned().map(CatalogWatch::new).collect::<Vec<_>>().into(),
             create_types: Mutex::default(),
             servers,
-            releases: Mutex::default(),
-            names: Mutex::default(),
+            commit_log: Mutex::default(),
+            stream_names: Mutex::default(),
             options: ReplicaOptions { synchronous_commit, ..options },
-            shapes: Mutex::default(),
+            table_cache: Mutex::default(),
             incomplete: IncompleteTables::default(),
             server: tokio::sync::Mutex::default(),
             large_transactions: LargeTransactions::default(),
-            copied: watch::Sender::default(),
-            shown: watch::Sender::default(),
+            durable_copies: watch::Sender::default(),
+            visible: watch::Sender::default(),
         }
     }
 
-    pub(super) fn set_releases(&self, releases: Arc<dyn Releases>) {
-        *self.releases.lock() = Some(releases);
+    pub(super) fn set_commit_log(&self, commit_log: Arc<dyn JointCommitLog>) {
+        *self.commit_log.lock() = Some(commit_log);
     }
 
-    /// Who decides on releases, where there are several servers.
-    pub(crate) fn releases(&self) -> Result<Option<Arc<dyn Releases>>, TabletError> {
+    /// Returns the log that decides joint commits, or `None` if there is only one server.
+    pub(crate) fn commit_log(&self) -> Result<Option<Arc<dyn JointCommitLog>>, TabletError> {
         if self.servers.targets().count() == 1 {
             return Ok(None);
         }
-        let releases = self.releases.lock().clone();
-        let nobody = || TabletError::Indeterminate("its owner has not said where releases are decided".into());
-        releases.map(Some).ok_or_else(nobody)
+        let commit_log = self.commit_log.lock().clone();
+        let not_set = || TabletError::Indeterminate("its owner has not said where releases are decided".into());
+        commit_log.map(Some).ok_or_else(not_set)
     }
 
-    /// The session, opened when there is none, and out of its place: whoever is interrupted while it has work leaves none
-    /// behind.
-    pub(crate) async fn session(&self, server: &mut ServerState) -> Result<Sessions, TabletError> {
+    /// Takes the sessions out of `server`, opening them if necessary. That way a canceled caller cannot leave a busy session behind.
+    pub(crate) async fn take_sessions(&self, server: &mut ServerState) -> Result<Sessions, TabletError> {
         if let Some(session) = server.session.take() {
             return Ok(session);
         }
         let (mut session, progress) =
-            Sessions::open(&self.servers, &server.owner()?, self.options.synchronous_commit, self.releases()?).await?;
-        // The sessions beside the one before are ended.
+            Sessions::open(&self.servers, &server.owner()?, self.options.synchronous_commit, self.commit_log()?).await?;
+        // Opening the sessions has terminated any early session.
         self.large_transactions.clear();
-        // Tables that were made may be among what it lost.
-        self.forget_shapes();
+        // The server may have lost commits that created tables.
+        self.clear_table_cache();
         if progress.position < server.progress.position {
             let lost = format!(
                 "it has applied the log up to {} only, but had up to {}: it lost what it had committed",
@@ -202,45 +200,45 @@ impl<S: Store> PostgresTablet<S> {
             if self.options.synchronous_commit {
                 return Err(TabletError::Refused(session.label().problem(Kind::ReplicaLost, lost)));
             }
-            // Until it is announced to again, nothing counts as heard: all of that is told once more then.
+            // Until the next announcement nothing counts as received, so that all of it is resent.
             *server = ServerState::default();
             return Err(TabletError::Indeterminate(session.label().problem(Kind::ReplicaUnavailable, lost)));
         }
         server.progress = progress;
         if progress.started {
-            let asked = self.incomplete.find_emptied(&self.staging, &mut session).await?;
-            asked.map_err(|failure| tablet_error(&failure, session.label(), session.role()))?;
+            let result = self.incomplete.refresh_emptied(&self.staging, &mut session).await?;
+            result.map_err(|failure| tablet_error(&failure, session.label(), session.role()))?;
         }
-        let asked = self.incomplete.find_overlaps(&mut session).await;
-        asked.map_err(|failure| tablet_error(&failure, session.label(), session.role()))?;
+        let result = self.incomplete.refresh_overlaps(&mut session).await;
+        result.map_err(|failure| tablet_error(&failure, session.label(), session.role()))?;
         Ok(session)
     }
 
-    /// Deletes some of what is staged of decisions that the server has durably.
-    pub(crate) fn forget(&self, server: &mut ServerState) -> Result<Forgetting, TabletError> {
-        let (work, DurableProgress { through, progress }) = server.unforgotten.next_to_forget(FORGOTTEN_AT_ONCE);
-        let copied = server.copied.take_if(|since| *since <= progress).map(|_| self.copied.clone());
+    /// Returns a future that deletes some staged records of decisions that are durable on the server.
+    pub(crate) fn start_cleanup(&self, server: &mut ServerState) -> Result<Cleanup, TabletError> {
+        let (work, DurableProgress { through, progress }) = server.awaiting_cleanup.next_to_clean_up(CLEANUP_BATCH_DECISIONS);
+        let durable_copies = server.copies_applied_at.take_if(|since| *since <= progress).map(|_| self.durable_copies.clone());
         let (staging, owner) = (self.staging.clone(), server.owner()?.epoch);
         Ok(Box::pin(async move {
-            let forgotten = staging.forget_applied(owner, through, progress, work).await?;
-            // Not before it is noted what the server has: one that loses it is refused from here on.
-            if let Some(copied) = copied {
-                copied.send_replace(progress);
+            let cleaned_up = staging.delete_applied(owner, through, progress, work).await?;
+            // Only after the server's position is recorded: from then on, a server that loses these rows is refused.
+            if let Some(durable_copies) = durable_copies {
+                durable_copies.send_replace(progress);
             }
-            Ok(forgotten)
+            Ok(cleaned_up)
         }))
     }
 
-    /// The server has applied these decisions, perhaps not durably.
+    /// Records that the server has applied these decisions, perhaps not durably.
     pub(crate) fn note_applied(&self, server: &mut ServerState, work: &[Decided]) {
-        server.unforgotten.push(work);
-        self.large_transactions.applied(work);
+        server.awaiting_cleanup.push(work);
+        self.large_transactions.on_applied(work);
     }
 
-    /// Waits for what is being forgotten.
-    pub(crate) async fn wait_until_forgotten(server: &mut ServerState) -> Result<(), TabletError> {
-        if let Some(forgetting) = server.forgetting.take() {
-            server.forgotten = forgetting.await?.applied;
+    /// Waits for the cleanup in progress, if any.
+    pub(crate) async fn wait_for_cleanup(server: &mut ServerState) -> Result<(), TabletError> {
+        if let Some(cleanup) = server.cleanup.take() {
+            server.cleaned_up = cleanup.await?.applied;
         }
         Ok(())
     }

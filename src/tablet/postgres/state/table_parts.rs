@@ -1,4 +1,4 @@
-//! Streams' parts of tables, and from which place in the log on they are seen otherwise.
+//! Streams' parts of tables, and the log positions at which their visibility changes.
 
 use crate::coordinator::{Decided, TableSwitch, Work};
 use crate::record::{LogPosition, SourceTabletId, TableId};
@@ -9,41 +9,41 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Streams' parts of tables.
 pub(crate) type TableParts = BTreeSet<(TableId, SourceTabletId)>;
 
-/// A part of a table that is seen otherwise from a place in the log on.
+/// A change in the visibility of a table part at a log position.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PartSwitch {
     pub(crate) position: LogPosition,
     pub(crate) table: TableId,
     pub(crate) stream: SourceTabletId,
-    /// Whether a copy is shown from there on, or nothing.
-    pub(crate) shown: bool,
+    /// Whether a copy becomes visible. Otherwise the part becomes hidden.
+    pub(crate) is_visible: bool,
 }
 
 impl PartSwitch {
-    /// Whether it is a copy of this table.
-    pub(crate) fn brings(&self, table: TableId) -> bool {
-        self.shown && self.table == table
+    /// Whether this switch makes a copy of `table` visible.
+    pub(crate) fn is_copy_of(&self, table: TableId) -> bool {
+        self.is_visible && self.table == table
     }
 }
 
-/// The changes of what is seen among these decisions, in order.
-pub(crate) fn parts_shown(work: &[Decided]) -> Vec<PartSwitch> {
-    let shown = work.iter().filter_map(|Decided { position, work }| match work {
+/// Returns the part switches among these decisions, in order.
+pub(crate) fn part_switches(work: &[Decided]) -> Vec<PartSwitch> {
+    let switches = work.iter().filter_map(|Decided { position, work }| match work {
         Work::TableSwitch { stream, table, switch } => {
-            let shown = match switch {
-                TableSwitch::Begun { .. } => return None,
-                TableSwitch::Shown { .. } => true,
+            let is_visible = match switch {
+                TableSwitch::Started { .. } => return None,
+                TableSwitch::Visible { .. } => true,
                 TableSwitch::Hidden { .. } => false,
             };
-            Some(PartSwitch { position: *position, table: *table, stream: *stream, shown })
+            Some(PartSwitch { position: *position, table: *table, stream: *stream, is_visible })
         }
         Work::Commit { .. } | Work::Discard { .. } | Work::Left { .. } | Work::Local(_) => None,
     });
-    shown.collect()
+    switches.collect()
 }
 
-/// The tables that are seen, or will be; not those that were once.
-pub(crate) fn seen_tables<S: Store>(staging: &Engine<S>) -> BTreeSet<TableId> {
+/// Returns the tables that are or will be visible, but not those that only used to be.
+pub(crate) fn visible_tables<S: Store>(staging: &Engine<S>) -> BTreeSet<TableId> {
     let last: BTreeMap<_, _> =
         staging.switches().into_iter().map(|(table, stream, switch)| ((table, stream), switch.base)).collect();
     last.into_iter().filter(|(_, base)| base.is_some()).map(|((table, _), _)| table).collect()

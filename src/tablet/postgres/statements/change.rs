@@ -1,47 +1,46 @@
-//! Carrying a run to the servers.
+//! Applies a run to the servers.
 
 use super::sql::{delete, insert, parameters, select, update};
 use crate::postgres::Failure;
-use crate::postgres::raw::{RawText, given};
+use crate::postgres::raw::{RawText, as_parameters};
 use crate::record::SourceTabletId;
 use crate::tablet::postgres::error::{NO_ROW, SHARED_TRUNCATE, StatementError};
 use crate::tablet::postgres::rows::changes::{Changes, ColumnarRows, MovedRow, TableChanges};
 use crate::tablet::postgres::rows::narrow_columns::check_lengths;
 use crate::tablet::postgres::sessions::all_servers::Sessions;
 use crate::tablet::postgres::sessions::session::ReplicaSession;
-use crate::tablet::postgres::tables::shape::TableShape;
+use crate::tablet::postgres::tables::info::TableInfo;
 use futures::future::join_all;
 use std::collections::BTreeSet;
 use tokio_postgres::types::ToSql;
 
-/// How whole rows reach a table.
+/// How complete rows are written to a table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PutMode {
-    /// By COPY, UPDATE or upsert, whichever suits them.
+    /// With COPY, UPDATE or an upsert, whichever is suitable.
     Merge,
-    /// Every key of the run is deleted first, then all rows are inserted: right where values of another unique index
-    /// move between rows, because then no two rows ever hold the same.
+    /// Deletes every key of the run first, then inserts all rows. This is needed if the values of another unique index move between rows, because it never lets two rows have the same value.
     Replace,
 }
 
 impl Sessions {
-    /// Carries a run to the servers, to all of them at once, within the transactions that are open.
-    pub(crate) async fn change(&mut self, mut changes: Changes, puts: PutMode) -> Result<(), StatementError> {
-        self.complete(&mut changes.tables).await?;
+    /// Applies a run to all servers concurrently, in their open transactions.
+    pub(crate) async fn apply_changes(&mut self, mut changes: Changes, put_mode: PutMode) -> Result<(), StatementError> {
+        self.complete_moved_rows(&mut changes.tables).await?;
         let tables = self.by_server(changes.tables);
-        let work = self.each().zip(tables).map(|(session, tables)| session.change_tables(tables, puts));
-        let done = join_all(work).await;
-        self.all_done(done)?;
-        self.change_in_order(changes.single, puts).await
+        let work = self.iter_mut().zip(tables).map(|(session, tables)| session.change_tables(tables, put_mode));
+        let results = join_all(work).await;
+        self.first_error(results)?;
+        self.change_in_order(changes.row_by_row, put_mode).await
     }
 
-    /// What a moved row leaves out is where it was, perhaps at another server: until something is deleted there.
-    pub(crate) async fn complete(&mut self, tables: &mut [TableChanges]) -> Result<(), StatementError> {
+    /// Reads the unchanged cells of moved rows from their old location, which may be on another server. Must run before anything is deleted there.
+    pub(crate) async fn complete_moved_rows(&mut self, tables: &mut [TableChanges]) -> Result<(), StatementError> {
         for table in tables.iter_mut().filter(|table| !table.moved.is_empty()) {
             for mut row in std::mem::take(&mut table.moved) {
-                let sharding = &row.shape.sharding;
-                let from = sharding.servers()[sharding.of_first(row.from.first().map_or(&[], |text| text))];
-                if self.at(from).complete(&mut row).await? {
+                let sharding = &row.info.sharding;
+                let from = sharding.servers()[sharding.shard_of_value(row.from.first().map_or(&[], |text| text))];
+                if self.at(from).complete_moved_row(&mut row).await? {
                     table.moved.push(row);
                 }
             }
@@ -49,7 +48,7 @@ impl Sessions {
         Ok(())
     }
 
-    /// What is done at each server.
+    /// Splits the changes by server.
     pub(crate) fn by_server(&self, changes: Vec<TableChanges>) -> Vec<Vec<TableChanges>> {
         let mut tables: Vec<Vec<TableChanges>> = (0..self.count()).map(|_| Vec::new()).collect();
         changes.into_iter().for_each(|table| tables[table.server].push(table));
@@ -58,23 +57,23 @@ impl Sessions {
 }
 
 impl ReplicaSession {
-    /// Carries what is done to these tables to the server, within the transaction that is open.
+    /// Applies the changes to these tables, in the open transaction.
     pub(crate) async fn change_tables(
         &mut self,
         mut tables: Vec<TableChanges>,
-        puts: PutMode,
+        put_mode: PutMode,
     ) -> Result<(), StatementError> {
-        tables.sort_by_key(|table| table.shape.reads_others);
+        tables.sort_by_key(|table| table.info.has_check_functions);
         for table in tables {
-            self.change_table(table, puts).await?;
+            self.change_table(table, put_mode).await?;
         }
         Ok(())
     }
 
-    /// The moved rows are complete.
-    async fn change_table(&mut self, table: TableChanges, puts: PutMode) -> Result<(), StatementError> {
+    /// Applies the changes to one table. Its moved rows must already be complete.
+    async fn change_table(&mut self, table: TableChanges, put_mode: PutMode) -> Result<(), StatementError> {
         let TableChanges {
-            shape,
+            info: shape,
             streams,
             truncated,
             overlap,
@@ -86,46 +85,45 @@ impl ReplicaSession {
             ..
         } = table;
         let table = shape.schema.table;
-        // Where nothing else is unique nothing can be in the way, and columns that only the server has keep what they hold.
-        let puts = if shape.other_unique { puts } else { PutMode::Merge };
+        // Without another unique constraint nothing can conflict, and merging preserves the values of replica-only columns.
+        let put_mode = if shape.has_other_unique { put_mode } else { PutMode::Merge };
         let is_shared = if self.is_early {
-            // Who writes to it is said at the end: another session may have to say the same.
-            let asked = self.writers_of_table(table).await;
-            asked.map_err(|failure| StatementError { failure, statement: "untorn.writers".to_owned() })?;
-            self.writers_of(table) > 1
+            // Writers are recorded only at the end, because another session may need to insert the same row.
+            let loaded = self.has_writers(table).await;
+            loaded.map_err(|failure| StatementError { failure, statement: "untorn.writers".to_owned() })?;
+            self.writer_count(table) > 1
         } else {
             self.note_writers(&shape, &streams, truncated).await?;
             false
         };
-        // Rows of one version of the source's table at a time: another has other columns.
-        for moved in moved.chunk_by(|one, next| one.shape.schema.version == next.shape.schema.version) {
-            rows.extend(moved.first().and_then(|first| ColumnarRows::of_moved(&first.shape, moved)));
+        // Process one schema version at a time, because versions have different columns.
+        for moved in moved.chunk_by(|one, next| one.info.schema.version == next.info.schema.version) {
+            rows.extend(moved.first().and_then(|first| ColumnarRows::from_moved(&first.info, moved)));
         }
-        let fits = rows.iter().chain(&patches).try_for_each(check_lengths);
-        fits.map_err(|failure| StatementError { failure, statement: "INSERT".into() })?;
+        let checked = rows.iter().chain(&patches).try_for_each(check_lengths);
+        checked.map_err(|failure| StatementError { failure, statement: "INSERT".into() })?;
         if truncated {
-            // A TRUNCATE would empty it for those, too, who began to read before and see all else as it was; and the server
-            // refuses one of a table that another's foreign key names.
-            self.run(&format!("DELETE FROM {}", shape.rows), &[]).await?;
+            // TRUNCATE would also empty the table for readers with an older snapshot, and the server refuses it for a table that a foreign key references.
+            self.run(&format!("DELETE FROM {}", shape.relation_expr), &[]).await?;
         }
         if let Some(key) = &overlap {
             self.note_overlap(&shape, key).await?;
         }
-        if puts == PutMode::Replace {
-            let mut whole = Vec::with_capacity(patches.len());
+        if put_mode == PutMode::Replace {
+            let mut completed = Vec::with_capacity(patches.len());
             for patch in patches.drain(..) {
-                whole.push(self.merge_patch(patch).await?);
+                completed.push(self.merge_patch(patch).await?);
             }
-            rows.extend(whole);
-            for rows in rows.iter().filter(|rows| !rows.shape.key.is_empty()) {
+            rows.extend(completed);
+            for rows in rows.iter().filter(|rows| !rows.info.key.is_empty()) {
                 self.check_inserted_keys(rows).await?;
-                self.run(&delete(rows), &parameters(rows, rows.shape.key.iter().copied())).await?;
+                self.run(&delete(rows), &parameters(rows, rows.info.key.iter().copied())).await?;
             }
         }
         if let Some(deletes) = &deletes {
             self.check_inserted_keys(deletes).await?;
             let statement = delete(deletes);
-            let found = self.run(&statement, &parameters(deletes, deletes.places())).await?;
+            let found = self.run(&statement, &parameters(deletes, deletes.column_indexes())).await?;
             if is_shared && found < deletes.count {
                 return Err(not_locked(statement));
             }
@@ -134,65 +132,64 @@ impl ReplicaSession {
             self.remove(rows).await?;
         }
         for rows in &rows {
-            let merge = puts == PutMode::Merge && !rows.shape.key.is_empty();
-            // Citus sends all rows of an UPDATE to every shard, and those of an upsert by COPY to their own.
-            if puts == PutMode::Merge && !shape.at_citus {
-                // A COPY that succeeds has proved that no key was there.
-                if self.copied(rows).await? {
+            let merge = put_mode == PutMode::Merge && !rows.info.key.is_empty();
+            // Citus sends all rows of an UPDATE to every shard, but routes the rows of an upsert to their own shards with COPY.
+            if put_mode == PutMode::Merge && !shape.has_citus {
+                // A successful COPY proves that none of the keys existed.
+                if self.try_copy(rows).await? {
                     continue;
                 }
                 self.check_inserted_keys(rows).await?;
-                if self.updated(rows).await? {
+                if self.try_update(rows).await? {
                     continue;
                 }
             }
             let statement = insert(rows, merge);
-            let found = self.run(&statement, &parameters(rows, rows.places())).await?;
+            let found = self.run(&statement, &parameters(rows, rows.column_indexes())).await?;
             if is_shared && found < rows.count {
                 return Err(not_locked(statement));
             }
         }
         for patch in &patches {
             let statement = update(patch);
-            let found = self.run(&statement, &parameters(patch, patch.places())).await?;
-            if found != patch.count && !patch.shape.may_lack_rows() {
-                return Err(self.missing_row(patch, statement).await);
+            let found = self.run(&statement, &parameters(patch, patch.column_indexes())).await?;
+            if found != patch.count && !patch.info.may_lack_rows() {
+                return Err(self.missing_row_error(patch, statement).await);
             }
         }
         Ok(())
     }
 
-    /// Keeps which streams write to a table. A TRUNCATE means the rows of its own server, and the replica's rows do not say
-    /// whose they are.
+    /// Records which streams write to a table, and refuses a TRUNCATE if there are several: it applies only to its own source server's rows, and the replica's rows do not record their origin.
     pub(crate) async fn note_writers(
         &mut self,
-        shape: &TableShape,
+        info: &TableInfo,
         streams: &BTreeSet<SourceTabletId>,
         truncated: bool,
     ) -> Result<(), StatementError> {
-        let table = shape.schema.table;
+        let table = info.schema.table;
         let refused = |failure| StatementError { failure, statement: "untorn.writers".to_owned() };
-        self.note_relation(shape).await.map_err(refused)?;
+        self.note_relation(info).await.map_err(refused)?;
         for &stream in streams {
             if self.is_writer(table, stream).await.map_err(refused)? {
                 continue;
             }
-            if let Some(rule) = shape.sharding.rule() {
-                self.keep_rule(&shape.schema, rule).await.map_err(refused)?;
+            if let Some(rule) = info.sharding.rule() {
+                self.store_shard_rule(&info.schema, rule).await.map_err(refused)?;
             }
             self.add_writer(table, stream).await.map_err(refused)?;
-            if shape.unlogged {
+            if info.unlogged {
                 self.note_unlogged(table).await.map_err(refused)?;
             }
         }
-        if truncated && self.writers_of(table) > 1 {
+        if truncated && self.writer_count(table) > 1 {
             let message = format!(
                 "several source servers write to table {}, and one of them emptied it. The replica cannot tell which rows came \
                  from that server",
-                shape.quoted
+                info.quoted
             );
             let mut failure = Failure::new(SHARED_TRUNCATE, message);
-            failure.origin.table.clone_from(&shape.schema.name);
+            failure.origin.table.clone_from(&info.schema.name);
             return Err(StatementError { failure, statement: String::new() });
         }
         Ok(())
@@ -203,82 +200,82 @@ impl ReplicaSession {
         statement: &str,
         parameters: &[&(dyn ToSql + Sync)],
     ) -> Result<u64, StatementError> {
-        let ran = self.execute(statement, parameters).await;
-        ran.map_err(|failure| StatementError { failure, statement: statement.to_owned() })
+        let result = self.execute(statement, parameters).await;
+        result.map_err(|failure| StatementError { failure, statement: statement.to_owned() })
     }
 
-    /// Takes a moved row's unchanged cells from where the server holds it now; `false` where it may have been left out there.
-    pub(crate) async fn complete(&mut self, row: &mut MovedRow) -> Result<bool, StatementError> {
-        let statement = select(&row.shape);
+    /// Fills a moved row's unchanged cells from its current row on the server. Returns `false` if that row is missing and is allowed to be.
+    pub(crate) async fn complete_moved_row(&mut self, row: &mut MovedRow) -> Result<bool, StatementError> {
+        let statement = select(&row.info);
         let texts: Vec<RawText> = row.from.iter().cloned().map(RawText).collect();
-        let found = self.query(&statement, &given(&texts)).await;
+        let found = self.query(&statement, &as_parameters(&texts)).await;
         let found = found.map_err(|failure| StatementError { failure, statement: statement.clone() })?;
         let Some(found) = found.first() else {
-            if row.shape.may_lack_rows() {
+            if row.info.may_lack_rows() {
                 return Ok(false);
             }
-            return Err(StatementError { failure: no_row(&row.shape, &in_words(&texts)), statement });
+            return Err(StatementError { failure: no_row(&row.info, &format_key(&texts)), statement });
         };
-        for (place, cell) in row.cells.iter_mut().enumerate() {
+        for (index, cell) in row.cells.iter_mut().enumerate() {
             if cell.is_none() {
-                let text: Option<RawText> = found.get(place);
+                let text: Option<RawText> = found.get(index);
                 *cell = Some(text.map(|RawText(text)| text));
             }
         }
         Ok(true)
     }
 
-    /// Makes whole rows of a patch's, with what the server holds.
+    /// Turns the rows of a patch into complete rows, using the values on the server.
     async fn merge_patch(&mut self, patch: ColumnarRows) -> Result<ColumnarRows, StatementError> {
         let mut rows = Vec::with_capacity(patch.count as usize);
-        for (number, key) in patch.keys().enumerate() {
+        for (row_index, key) in patch.keys().enumerate() {
             let from = key.columns().unwrap_or_default();
-            let given = patch.given.iter().scan(0, |next, given| {
-                let column = given.then(|| patch.texts[*next].get(number).map(<[u8]>::to_vec));
+            let known_cells = patch.included.iter().scan(0, |next, given| {
+                let column = given.then(|| patch.texts[*next].get(row_index).map(<[u8]>::to_vec));
                 *next += usize::from(*given);
                 Some(column)
             });
-            let mut row = MovedRow { shape: patch.shape.clone(), cells: given.collect(), from };
-            if self.complete(&mut row).await? {
+            let mut row = MovedRow { info: patch.info.clone(), cells: known_cells.collect(), from };
+            if self.complete_moved_row(&mut row).await? {
                 rows.push(row);
             }
         }
-        ColumnarRows::of_moved(&patch.shape, &rows)
-            .ok_or_else(|| StatementError { failure: Failure::lost("a row is too long"), statement: String::new() })
+        ColumnarRows::from_moved(&patch.info, &rows)
+            .ok_or_else(|| StatementError { failure: Failure::connection("a row is too long"), statement: String::new() })
     }
 
-    /// Which row of a patch the server does not hold.
-    pub(crate) async fn missing_row(&mut self, patch: &ColumnarRows, statement: String) -> StatementError {
-        let select = select(&patch.shape);
+    /// Finds the row of a patch that is missing on the server, and returns the error for it.
+    pub(crate) async fn missing_row_error(&mut self, patch: &ColumnarRows, statement: String) -> StatementError {
+        let select = select(&patch.info);
         for key in patch.keys() {
             let texts: Vec<RawText> = key.columns().unwrap_or_default().into_iter().map(RawText).collect();
-            match self.query(&select, &given(&texts)).await {
+            match self.query(&select, &as_parameters(&texts)).await {
                 Ok(found) if found.is_empty() => {
-                    return StatementError { failure: no_row(&patch.shape, &in_words(&texts)), statement };
+                    return StatementError { failure: no_row(&patch.info, &format_key(&texts)), statement };
                 }
                 Ok(_) => {}
                 Err(failure) => return StatementError { failure, statement },
             }
         }
-        StatementError { failure: no_row(&patch.shape, "?"), statement }
+        StatementError { failure: no_row(&patch.info, "?"), statement }
     }
 }
 
-/// A transaction that is written early is to hold every key that it writes locked, where other streams write to the table, too.
+/// The error for an early transaction that cannot lock a key. It must lock every key that it writes if other streams also write to the table.
 pub(super) fn not_locked(statement: String) -> StatementError {
     let message = "a key that is written early cannot be locked";
     StatementError { failure: Failure::new(NO_ROW, message), statement }
 }
 
-/// A row that an update leaves cells unchanged in is not there: PostgreSQL's code for "no data".
-fn no_row(shape: &TableShape, key: &str) -> Failure {
+/// The error for an update with unchanged cells whose row does not exist. It has PostgreSQL's SQLSTATE for "no data".
+fn no_row(info: &TableInfo, key: &str) -> Failure {
     Failure::new(
         NO_ROW,
-        format!("the row ({key}) of {} is not there, and its unchanged cells were not sent", shape.quoted),
+        format!("the row ({key}) of {} is not there, and its unchanged cells were not sent", info.quoted),
     )
 }
 
-/// A key's columns, for people.
-fn in_words(texts: &[RawText]) -> String {
+/// Formats a key's columns for a message.
+fn format_key(texts: &[RawText]) -> String {
     texts.iter().map(|RawText(text)| String::from_utf8_lossy(text)).collect::<Vec<_>>().join(",")
 }

@@ -1,11 +1,9 @@
-//! Noticing that two source servers had the same key.
+//! Detects that two source servers had the same key.
 //!
-//! The replica holds one row for a key, and does not know its server. So the last write wins, and either server's delete
-//! removes the row. An INSERT that finds its key taken is the evidence: it is stored in `untorn.key_overlaps` by the same
-//! transaction, and stays there until a copy replaces the table.
+//! The replica stores one row per key, without its source server. So the last write wins, and a delete from either server removes the row. The evidence is an INSERT whose key already exists: it is recorded in `untorn.key_overlaps` by the same transaction, and stays there until a copy replaces the table.
 
 use super::change::not_locked;
-use super::sql::{delete, parameters, present};
+use super::sql::{delete, parameters, existing_keys};
 use crate::postgres::Failure;
 use crate::problem::{Kind, Problem};
 use crate::record::Key;
@@ -13,72 +11,72 @@ use crate::tablet::postgres::error::StatementError;
 use crate::tablet::postgres::rows::changes::ColumnarRows;
 use crate::tablet::postgres::sessions::all_servers::Sessions;
 use crate::tablet::postgres::sessions::session::ReplicaSession;
-use crate::tablet::postgres::tables::shape::TableShape;
+use crate::tablet::postgres::tables::info::TableInfo;
 use crate::tablet::schema::TableProblems;
 use std::sync::Arc;
 
 impl ReplicaSession {
-    /// Looks for the keys that a source has inserted. Call it before these rows are written.
+    /// Checks whether any key that a source inserted already exists. Call it before these rows are written.
     pub(crate) async fn check_inserted_keys(&mut self, rows: &ColumnarRows) -> Result<(), StatementError> {
-        let shape = &rows.shape;
+        let info = &rows.info;
         // Citus would send every key to every shard.
-        if !rows.inserted.contains(&true) || self.writers_of(shape.schema.table) < 2 || shape.at_citus {
+        if !rows.inserted.contains(&true) || self.writer_count(info.schema.table) < 2 || info.has_citus {
             return Ok(());
         }
-        let some = rows.inserted.contains(&false).then(|| rows.only(&rows.inserted));
-        let rows = some.as_ref().unwrap_or(rows);
-        let statement = format!("{} LIMIT 1", present(rows));
-        let found = self.query(&statement, &parameters(rows, shape.key.iter().copied())).await;
+        let inserted_rows = rows.inserted.contains(&false).then(|| rows.subset(&rows.inserted));
+        let rows = inserted_rows.as_ref().unwrap_or(rows);
+        let statement = format!("{} LIMIT 1", existing_keys(rows));
+        let found = self.query(&statement, &parameters(rows, info.key.iter().copied())).await;
         let found = found.map_err(|failure| StatementError { failure, statement })?;
         let index = found.first().and_then(|row| usize::try_from(row.get::<_, i64>(0) - 1).ok());
         match index.and_then(|index| rows.keys().nth(index)) {
-            Some(key) => self.note_overlap(shape, &key).await,
+            Some(key) => self.note_overlap(info, &key).await,
             None => Ok(()),
         }
     }
 
-    /// Deletes the rows that another server's copy has put under these keys, and notes that there were any.
+    /// Deletes the rows that another source server's copy has written under these keys, and records the overlap if there were any.
     pub(crate) async fn free_keys<'a>(
         &mut self,
-        shape: &Arc<TableShape>,
+        info: &Arc<TableInfo>,
         keys: impl Iterator<Item = &'a Key>,
     ) -> Result<(), StatementError> {
-        let Some(keys) = ColumnarRows::of_inserted_keys(shape, keys).filter(|_| !shape.at_citus) else { return Ok(()) };
+        let Some(keys) = ColumnarRows::from_inserted_keys(info, keys).filter(|_| !info.has_citus) else { return Ok(()) };
         self.check_inserted_keys(&keys).await?;
-        self.run(&delete(&keys), &parameters(&keys, keys.places())).await.map(drop)
+        self.run(&delete(&keys), &parameters(&keys, keys.column_indexes())).await.map(drop)
     }
 
-    /// A source has inserted a key that the table had already.
-    pub(crate) async fn note_overlap(&mut self, shape: &TableShape, key: &Key) -> Result<(), StatementError> {
-        if self.writers_of(shape.schema.table) < 2 {
+    /// Records that a source inserted a key that the table already had.
+    pub(crate) async fn note_overlap(&mut self, info: &TableInfo, key: &Key) -> Result<(), StatementError> {
+        if self.writer_count(info.schema.table) < 2 {
             return Ok(());
         }
         let statement =
             "INSERT INTO untorn.key_overlaps VALUES ($1, $2, pg_catalog.left($3, 200)) ON CONFLICT DO NOTHING";
         if self.is_early {
-            // An earlier transaction that is not applied yet may delete the row.
+            // An earlier transaction that is not applied yet may still delete the row.
             return Err(not_locked(statement.to_owned()));
         }
         self.are_overlaps_known = false;
-        // In ASCII, which every server encoding has.
+        // Use only ASCII, which every server encoding supports.
         let key: String = format!("{key:?}").chars().map(|c| if c.is_ascii() { c } else { '?' }).collect();
-        self.run(statement, &[&i64::from(shape.schema.table.0), &shape.schema.name, &key]).await.map(drop)
+        self.run(statement, &[&i64::from(info.schema.table.0), &info.schema.name, &key]).await.map(drop)
     }
 }
 
 impl Sessions {
-    /// The tables in which keys have overlapped, unless they are the same as at the last call.
+    /// Returns the tables with key overlaps, or `None` if nothing has changed since the last call.
     pub(crate) async fn changed_overlaps(&mut self) -> Result<Option<TableProblems>, Failure> {
-        if self.each().all(|session| session.are_overlaps_known) {
+        if self.iter_mut().all(|session| session.are_overlaps_known) {
             return Ok(None);
         }
         let mut problems = TableProblems::new();
-        for session in self.each() {
+        for session in self.iter_mut() {
             for row in session.query("SELECT name, key FROM untorn.key_overlaps", &[]).await? {
                 problems.insert(row.get(0), problem(row.get(0), row.get(1)));
             }
         }
-        self.each().for_each(|session| session.are_overlaps_known = true);
+        self.iter_mut().for_each(|session| session.are_overlaps_known = true);
         Ok(Some(problems))
     }
 }

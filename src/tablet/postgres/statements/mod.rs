@@ -1,7 +1,6 @@
-//! The statements that carry a run to the servers: [`change`] says which, [`sql`] has their text.
+//! The statements that apply a run to the servers: [`change`] chooses them, and [`sql`] builds their text.
 //!
-//! [`write_method`] tries faster ways than an upsert, [`remove_rows`] removes rows without a key, and [`in_order`] carries changes
-//! out one by one. [`key_overlaps`] notices keys that two source servers had.
+//! [`write_method`] tries methods that are faster than an upsert, [`remove_rows`] deletes rows from tables without a key, and [`in_order`] executes changes one by one. [`key_overlaps`] detects keys that two source servers both had.
 
 pub mod change;
 pub mod in_order;

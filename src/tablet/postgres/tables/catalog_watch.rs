@@ -1,4 +1,4 @@
-//! The tables of one replica server, read again whenever its catalog changes.
+//! The tables of one replica server, reloaded whenever its catalog changes.
 
 use super::layout::{Attribute, Layout};
 use crate::postgres::catalog_version::{CATALOG, WAL};
@@ -27,49 +27,49 @@ const TABLES: &str = "
         FROM pg_catalog.pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped) a (names, numbers, xmins)
     WHERE c.oid >= 16384 AND c.relkind IN ('r', 'p') AND c.relpersistence <> 't'";
 
-pub(crate) struct HeldTable {
+pub(crate) struct WatchedTable {
     pub(crate) layout: Layout,
     pub(crate) is_partitioned: bool,
-    /// The table that it is a partition of.
+    /// The table that this one is a partition of.
     pub(crate) parent: Option<String>,
-    /// What `ALTER TABLE` must do to a table before it can become a partition of this one.
+    /// The `ALTER TABLE` actions that a table needs before it can become a partition of this one.
     pub(crate) inherited: Vec<String>,
 }
 
 pub(crate) struct CatalogWatch {
     pub(crate) target: Target,
-    /// A session of its own: the one that applies may be busy for hours.
+    /// A separate session, because the one that applies changes may be busy for hours.
     pub(crate) sql: Option<Sql>,
     wal: Option<String>,
     version: Option<String>,
-    /// By the names that the log gives tables.
-    pub(crate) tables: BTreeMap<String, HeldTable>,
-    /// What `untorn.layouts` says that replicated tables had when they were last compared.
-    pub(crate) remembered: BTreeMap<String, Layout>,
-    /// Tables whose layouts differ from that.
-    pub(crate) to_remember: BTreeMap<String, Layout>,
+    /// The tables, keyed by their names in the transaction log.
+    pub(crate) tables: BTreeMap<String, WatchedTable>,
+    /// The layouts that the replicated tables had when they were last compared, from `untorn.layouts`.
+    pub(crate) stored_layouts: BTreeMap<String, Layout>,
+    /// The layouts that differ from the stored ones and must be saved.
+    pub(crate) changed_layouts: BTreeMap<String, Layout>,
 }
 
 impl CatalogWatch {
     pub(crate) fn new(target: Target) -> Self {
-        let (tables, remembered, to_remember) = Default::default();
-        Self { target, sql: None, wal: None, version: None, tables, remembered, to_remember }
+        let (tables, stored_layouts, changed_layouts) = Default::default();
+        Self { target, sql: None, wal: None, version: None, tables, stored_layouts, changed_layouts }
     }
 
     pub(crate) fn problem(&self, failure: &Failure) -> Problem {
         problem(failure, &self.target.label(), self.target.user())
     }
 
-    /// The session, to be put back by whoever has used it without an error.
+    /// Takes the session, opening one if necessary. The caller puts it back unless an error occurred.
     pub(crate) async fn take_session(&mut self) -> Result<Sql, Failure> {
-        match self.sql.take().and_then(Sql::alive) {
+        match self.sql.take().and_then(Sql::if_alive) {
             Some(sql) => Ok(sql),
-            // Readers queue up behind an ALTER TABLE that waits.
+            // Use a short lock timeout, because readers queue behind a waiting ALTER TABLE.
             None => self.target.sql_with(&[("lock_timeout", "500ms")]).await,
         }
     }
 
-    /// Returns whether the catalog has changed.
+    /// Reloads the tables if the catalog has changed, and returns whether it has.
     pub(crate) async fn refresh(&mut self) -> Result<bool, Failure> {
         let mut sql = self.take_session().await?;
         let wal = sql.text(WAL).await?;
@@ -85,8 +85,8 @@ impl CatalogWatch {
     async fn read(&mut self, sql: &mut Sql) -> Result<(), Failure> {
         let tables = sql.query(TABLES, &[]).await?;
         let oids: Vec<u32> = tables.iter().map(|row| row.get(0)).collect();
-        let mut types = column_types::of_tables(sql, &oids).await?;
-        let held = tables.iter().map(|row| {
+        let mut types = column_types::read_column_types(sql, &oids).await?;
+        let watched = tables.iter().map(|row| {
             let (names, numbers, xmins): (Vec<String>, Vec<i16>, Vec<i64>) = (row.get(7), row.get(8), row.get(9));
             let attributes = numbers.into_iter().zip(xmins).map(|(number, xmin)| Attribute { number, xmin });
             let parent =
@@ -97,29 +97,29 @@ impl CatalogWatch {
                 types: types.remove(&row.get(0)).unwrap_or_default(),
                 columns: names.into_iter().zip(attributes).collect(),
             };
-            let table = HeldTable { layout, is_partitioned: row.get(3), parent, inherited: row.get(5) };
+            let table = WatchedTable { layout, is_partitioned: row.get(3), parent, inherited: row.get(5) };
             (table_name(row.get(1), row.get(2)), table)
         });
-        self.tables = held.collect();
-        let remembered = sql.query("SELECT name, layout FROM untorn.layouts", &[]).await?;
+        self.tables = watched.collect();
+        let stored = sql.query("SELECT name, layout FROM untorn.layouts", &[]).await?;
         let parse = |row: &tokio_postgres::Row| Some((row.get(0), serde_json::from_str(row.get(1)).ok()?));
-        self.remembered = remembered.iter().filter_map(parse).collect();
-        self.to_remember.clear();
+        self.stored_layouts = stored.iter().filter_map(parse).collect();
+        self.changed_layouts.clear();
         Ok(())
     }
 
-    pub(crate) async fn remember_layouts(&mut self) -> Result<(), Failure> {
-        if self.to_remember.is_empty() {
+    pub(crate) async fn save_layouts(&mut self) -> Result<(), Failure> {
+        if self.changed_layouts.is_empty() {
             return Ok(());
         }
-        let names: Vec<String> = self.to_remember.keys().cloned().collect();
-        let layouts = self.to_remember.values().map(serde_json::to_string).collect::<Result<Vec<_>, _>>();
+        let names: Vec<String> = self.changed_layouts.keys().cloned().collect();
+        let layouts = self.changed_layouts.values().map(serde_json::to_string).collect::<Result<Vec<_>, _>>();
         let store = "INSERT INTO untorn.layouts SELECT * FROM ROWS FROM (pg_catalog.unnest($1::text[]), pg_catalog.unnest($2::text[]))
                      ON CONFLICT (name) DO UPDATE SET layout = excluded.layout";
         let mut sql = self.take_session().await?;
-        sql.query(store, &[&names, &layouts.map_err(Failure::lost)?]).await?;
+        sql.query(store, &[&names, &layouts.map_err(Failure::connection)?]).await?;
         self.sql = Some(sql);
-        self.remembered.append(&mut self.to_remember);
+        self.stored_layouts.append(&mut self.changed_layouts);
         Ok(())
     }
 }

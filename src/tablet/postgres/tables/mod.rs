@@ -1,16 +1,16 @@
-//! The servers' tables: [`shape`] is what statements need to know of one, [`find`] looks it up and makes what is missing.
+//! The servers' tables: [`info`] is what statements need to know about one, and [`find`] looks it up and creates what is missing.
 //!
-//! [`catalogue`] reads the server's catalog. [`partitions`], [`renamed`] and [`types`] know what may differ from the source.
+//! [`catalog`] reads the server's catalog. [`partitions`], [`renamed`] and [`types`] handle differences from the source.
 
 pub mod at_all_servers;
 pub mod catalog_watch;
-pub mod catalogue;
+pub mod catalog;
 pub mod create;
 pub mod find;
 pub mod layout;
 pub mod names;
 pub mod partitions;
 pub mod renamed;
-pub mod shape;
+pub mod info;
 pub mod types;
 pub mod unlogged;

@@ -1,34 +1,34 @@
-//! What SQL calls a table and a type.
+//! The SQL names of tables and types.
 
 use crate::postgres::quote;
 use crate::record::split_table_name;
 use std::borrow::Cow;
 
-/// `schema.table` in its two parts.
+/// Splits `schema.table` into its two parts.
 pub(crate) fn parts(name: &str) -> (Cow<'_, str>, &str) {
     split_table_name(name).unwrap_or_else(|| ("public".into(), name))
 }
 
-/// A table's name as SQL takes it.
+/// Returns a table's quoted, schema-qualified name.
 #[must_use]
 pub fn quoted(name: &str) -> String {
     let (schema, table) = parts(name);
     format!("{}.{}", quote(&schema), quote(table))
 }
 
-/// A quoted table as a statement over its rows takes it. A partitioned one has none but its partitions'.
-pub(crate) fn rows_of(quoted: &str, partitioned: bool) -> String {
+/// Returns a quoted table as DML statements name it: with `ONLY`, unless it is partitioned and so has no rows of its own.
+pub(crate) fn relation_expr(quoted: &str, partitioned: bool) -> String {
     if partitioned { quoted.to_owned() } else { format!("ONLY {quoted}") }
 }
 
-/// A type as SQL takes it. Quoted, a type without a length has none: `"bpchar"` is not `char(1)`.
+/// Quotes a type name. Quoting avoids an implicit length: `"bpchar"` is not `char(1)`.
 pub(crate) fn type_in_sql(name: &str) -> String {
     quote(name)
 }
 
-/// The statement that gives a column, which is of type `from`, another type. All but that one are as SQL takes them.
+/// Builds the statement that changes a column from type `from` to type `to`. All names except `from` must be quoted already.
 pub(crate) fn alter_type(table: &str, (column, from): (&str, &str), to: &str) -> String {
-    // Every type has a text, but that of these has an exponent or a currency sign.
+    // Every type can be cast through text, but the text of these may have an exponent or a currency sign.
     let is_decorated = ["real", "double precision", "float4", "float8", "money"].contains(&from);
     let exact = ["smallint", "integer", "bigint", "int2", "int4", "int8", "numeric"];
     let is_exact = to.trim_matches('"').split('(').next().is_some_and(|name| exact.contains(&name));

@@ -1,14 +1,13 @@
-//! Tables that are partitioned at the server otherwise than at the source.
+//! Tables that are partitioned differently on the replica than on the source.
 
 use super::names::parts;
 use crate::postgres::{Failure, Sql, quote};
 use crate::problem::{Kind, Problem};
 use crate::record::TableSchema;
 
-/// A partitioned table of the server's with the columns of one that is missing. The source does not say what is a partition: made as a
-/// table of its own, its rows are missing in the whole until somebody attaches it.
-pub(crate) async fn alike(sql: &mut Sql, schema: &TableSchema) -> Result<Option<String>, Failure> {
-    let alike = "SELECT pg_catalog.quote_ident(n.nspname) || '.' || pg_catalog.quote_ident(c.relname)
+/// Finds a partitioned table on the server with the same columns as a missing table. The stream does not identify partitions, and if one is created as a standalone table, its parent lacks its rows until a user attaches it.
+pub(crate) async fn find_possible_parent(sql: &mut Sql, schema: &TableSchema) -> Result<Option<String>, Failure> {
+    let query = "SELECT pg_catalog.quote_ident(n.nspname) || '.' || pg_catalog.quote_ident(c.relname)
                  FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
                  WHERE c.relkind = 'p' AND (SELECT pg_catalog.array_agg(a.attname::text ORDER BY a.attname::text COLLATE \"C\")
                                             FROM pg_catalog.pg_attribute a
@@ -16,26 +15,26 @@ pub(crate) async fn alike(sql: &mut Sql, schema: &TableSchema) -> Result<Option<
                  ORDER BY n.nspname <> $2, c.oid LIMIT 1";
     let mut names: Vec<&str> = schema.columns.iter().map(|column| &*column.name).collect();
     names.sort_unstable();
-    Ok(sql.query(alike, &[&names, &&*parts(&schema.name).0]).await?.first().map(|row| row.get(0)))
+    Ok(sql.query(query, &[&names, &&*parts(&schema.name).0]).await?.first().map(|row| row.get(0)))
 }
 
-/// What is said of a missing table that may be a partition of that one.
-pub(crate) fn maybe(quoted: &str, whole: &str) -> String {
+/// Returns the hint for a missing table that may be a partition of `parent`.
+pub(crate) fn partition_hint(quoted: &str, parent: &str) -> String {
     format!(
-        "{whole}, which is partitioned here, has the same columns: where the table is a partition at the source, create it as one \
-         (CREATE TABLE {quoted} PARTITION OF {whole} FOR VALUES …), with the bounds that it has there"
+        "{parent}, which is partitioned here, has the same columns: where the table is a partition at the source, create it as one \
+         (CREATE TABLE {quoted} PARTITION OF {parent} FOR VALUES …), with the bounds that it has there"
     )
 }
 
-/// What is said of a table whose partitions go by a column that is not of the source's key: no index over that can be unique.
-pub(crate) fn otherwise(schema: &TableSchema, quoted: &str, by: &str) -> Problem {
+/// Returns the problem for a table that is partitioned by a column outside the source's key, so that no unique index on the key is possible.
+pub(crate) fn partition_key_problem(schema: &TableSchema, quoted: &str, by: &str) -> Problem {
     let (by, key) = (quote(by), schema.columns.iter().filter(|column| column.key));
     let key: Vec<String> = key.map(|column| quote(&column.name)).chain([by.clone()]).collect();
     let (index, key) = (quote(&format!("{}_parted", parts(&schema.name).1)), key.join(", "));
     let message = format!(
         "table {quoted} is partitioned by {by} here, which is not of the source's key, so nothing can tell its rows apart"
     );
-    // Its steps are at two servers, and change the source's table: nothing to run unseen.
+    // The steps involve two servers and change the source's table, so they are not offered as ready-to-run SQL.
     Problem::new(Kind::TableDefinition, message).with_remedy(format!(
         "partition it by its key, or give both tables a key with {by}; run here: CREATE UNIQUE INDEX ON {quoted} ({key}); and at \
          the source: ALTER TABLE {quoted} ALTER COLUMN {by} SET NOT NULL; CREATE UNIQUE INDEX {index} ON {quoted} ({key}); \

@@ -1,4 +1,4 @@
-//! `untorn.unlogged`: a row for each UNLOGGED table that was written to. A crash of the server empties it together with them.
+//! `untorn.unlogged` has a row for each UNLOGGED table that was written to. A server crash empties it together with those tables.
 
 use super::names::quoted;
 use crate::postgres::Failure;
@@ -6,18 +6,18 @@ use crate::record::{TableId, TableSchema};
 use crate::tablet::postgres::sessions::session::ReplicaSession;
 use std::collections::BTreeMap;
 
-/// Tables that lost their rows, by name.
+/// The tables that lost their rows, with their names.
 pub(crate) type EmptiedTables = BTreeMap<TableId, String>;
 
 impl ReplicaSession {
-    /// Keeps that rows of a table are there that a crash takes, with the transaction that is open.
+    /// Records that a table has rows which a crash would remove, in the open transaction.
     pub(crate) async fn note_unlogged(&mut self, table: TableId) -> Result<(), Failure> {
-        let note = "INSERT INTO untorn.unlogged (table_id) VALUES ($1) ON CONFLICT DO NOTHING";
-        self.execute(note, &[&i64::from(table.0)]).await.map(|_| ())
+        let insert = "INSERT INTO untorn.unlogged (table_id) VALUES ($1) ON CONFLICT DO NOTHING";
+        self.execute(insert, &[&i64::from(table.0)]).await.map(|_| ())
     }
 
-    /// Those of these tables that a crash has emptied.
-    pub(crate) async fn emptied(&mut self, tables: &[TableSchema]) -> Result<EmptiedTables, Failure> {
+    /// Returns those of `tables` that a crash has emptied.
+    pub(crate) async fn emptied_tables(&mut self, tables: &[TableSchema]) -> Result<EmptiedTables, Failure> {
         let ids: Vec<i64> = tables.iter().map(|table| i64::from(table.table.0)).collect();
         let names: Vec<String> = tables.iter().map(|table| quoted(&table.name)).collect();
         let emptied = "SELECT t.id FROM ROWS FROM (pg_catalog.unnest($1::int8[]), pg_catalog.unnest($2::text[])) AS t (id, name)

@@ -1,10 +1,10 @@
-//! Calls to an etcd cluster. After one that fails or is given up, the next member is asked.
+//! A client for an etcd cluster. After a failed or cancelled call, it connects to the next member.
 
 use super::wire::{AuthenticateRequest, AuthenticateResponse};
 use crate::limits::GRPC_WINDOW_BYTES;
 use crate::proto::transport::{describe, with_causes};
 use crate::txn_log::shared::https::connector;
-use crate::txn_log::shared::store::{CHECK_ADDRESS, mend_connection, timed, unavailable};
+use crate::txn_log::shared::store::{CHECK_ADDRESS, connection_remedy, with_timeout, unavailable};
 use crate::txn_log::{EtcdConfig, LogError};
 use prost::Message;
 use std::error::Error;
@@ -17,7 +17,7 @@ use tonic_prost::ProstCodec;
 
 pub(super) struct EtcdClient {
     config: EtcdConfig,
-    /// Taken for each call.
+    /// Taken out for each call, so a failed or cancelled call drops the session.
     session: Option<EtcdSession>,
     connections: usize,
 }
@@ -34,9 +34,9 @@ impl EtcdSession {
         message: impl Message + 'static,
     ) -> Result<A, LogError> {
         let request = Request::from_parts(self.metadata.clone(), Extensions::new(), message);
-        self.grpc.ready().await.map_err(|error| unreached(&error))?;
-        let answer = self.grpc.unary(request, PathAndQuery::from_static(method), ProstCodec::default());
-        Ok(timed(answer).await?.map_err(|status| failed(&status))?.into_inner())
+        self.grpc.ready().await.map_err(|error| connection_error(&error))?;
+        let response = self.grpc.unary(request, PathAndQuery::from_static(method), ProstCodec::default());
+        Ok(with_timeout(response).await?.map_err(|status| to_log_error(&status))?.into_inner())
     }
 }
 
@@ -54,9 +54,9 @@ impl EtcdClient {
             Some(session) => session,
             None => Box::pin(self.connect()).await?,
         };
-        let answer = session.call(method, message).await?;
+        let response = session.call(method, message).await?;
         self.session = Some(session);
-        Ok(answer)
+        Ok(response)
     }
 
     async fn connect(&mut self) -> Result<EtcdSession, LogError> {
@@ -74,10 +74,10 @@ impl EtcdClient {
         self.connections += 1;
         let url = format!("{}://{member}", if tls.is_some() { "https" } else { "http" });
         let endpoint = Endpoint::from_shared(url).map_err(unavailable)?.initial_stream_window_size(GRPC_WINDOW_BYTES);
-        let channel = timed(endpoint.connect_with_connector(connector(tls.as_ref(), "h2")?)).await?;
-        let grpc = Grpc::new(channel.map_err(|error| unreached(&error))?).max_decoding_message_size(usize::MAX);
+        let channel = with_timeout(endpoint.connect_with_connector(connector(tls.as_ref(), "h2")?)).await?;
+        let grpc = Grpc::new(channel.map_err(|error| connection_error(&error))?).max_decoding_message_size(usize::MAX);
         let mut session = EtcdSession { grpc, metadata: MetadataMap::new() };
-        // A member that is cut off from its cluster then refuses at once.
+        // With this header, a member that is partitioned from its cluster rejects requests immediately.
         session.metadata.insert("hasleader", "true".parse().map_err(unavailable)?);
         if let Some(credentials) = credentials {
             let login = AuthenticateRequest {
@@ -91,23 +91,23 @@ impl EtcdClient {
     }
 }
 
-fn unreached(error: &dyn Error) -> LogError {
-    let said = with_causes(error.to_string(), error.source());
-    unavailable(format!("{said}; {}", mend_connection(&said)))
+fn connection_error(error: &dyn Error) -> LogError {
+    let message = with_causes(error.to_string(), error.source());
+    unavailable(format!("{message}; {}", connection_remedy(&message)))
 }
 
-fn failed(status: &Status) -> LogError {
-    let says = |words| status.message().contains(words);
-    let mend = match status.code() {
-        _ if says("space exceeded") => {
+fn to_log_error(status: &Status) -> LogError {
+    let mentions = |text| status.message().contains(text);
+    let remedy = match status.code() {
+        _ if mentions("space exceeded") => {
             "etcd has raised NOSPACE: run etcdctl compact, defrag and alarm disarm, or raise --quota-backend-bytes"
         }
-        _ if says("too large") || says("larger than max") => "raise etcd's --max-request-bytes to 1 MiB or more",
-        _ if says("auth") || says("user name") => "check log.user and log.password_file",
+        _ if mentions("too large") || mentions("larger than max") => "raise etcd's --max-request-bytes to 1 MiB or more",
+        _ if mentions("auth") || mentions("user name") => "check log.user and log.password_file",
         Code::PermissionDenied => {
             "let the user read and write the prefix: etcdctl role grant-permission ROLE --prefix readwrite PREFIX/"
         }
-        _ => mend_connection(&describe(status)),
+        _ => connection_remedy(&describe(status)),
     };
-    unavailable(format!("{}; {mend}", describe(status)))
+    unavailable(format!("{}; {remedy}", describe(status)))
 }

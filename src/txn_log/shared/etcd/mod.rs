@@ -1,17 +1,15 @@
 //! The etcd engine: keys under one prefix.
 //!
-//! An append is one transaction that compares the manifest, and finds its position free and the one before it taken. Heartbeats
-//! have a lease, so those of dead daemons go away. Nothing else depends on a lease. etcd keeps every old value until it is
-//! compacted, which follows each trim.
+//! An append is one transaction that compares the manifest, and checks that its position is free and the previous one is occupied. Heartbeats have a lease, so those of dead daemons expire; nothing else depends on a lease. etcd retains every old value until compaction, which runs after each trim.
 
 mod client;
 mod wire;
 
 use super::format::{Manifest, decode, encode};
 use super::store::LogStore;
-use crate::limits::{FORGET_AFTER, LOG_HEARTBEATS_KEPT};
+use crate::limits::{HEARTBEAT_EXPIRES_AFTER, LOG_HEARTBEATS_KEPT};
 use crate::record::LogPosition;
-use crate::txn_log::{EtcdConfig, LogError, LogWatch, Watched};
+use crate::txn_log::{EtcdConfig, LogError, LogWatch, WatchState};
 use async_trait::async_trait;
 use bytes::Bytes;
 use client::EtcdClient;
@@ -21,24 +19,24 @@ use tokio::time::Instant;
 use wire::{CompactionRequest, Compare, LeaseGrantRequest, LeaseGrantResponse, RequestOp, TxnRequest, TxnResponse};
 
 const MANIFEST: &str = "manifest";
-/// The last entry's position. etcd finds a range's last key only by reading all of them.
+/// The key that stores the last entry's position. etcd can find a range's last key only by reading all of them.
 const LAST: &str = "last";
 
 pub(super) struct EtcdStore {
     client: EtcdClient,
     prefix: String,
     compacts: bool,
-    /// The cluster's, at the last answer.
+    /// The cluster's revision in the last response.
     revision: i64,
-    /// That of its heartbeats, and when it was granted.
+    /// The lease for heartbeats, and when it was granted.
     lease: Option<(i64, Instant)>,
-    heartbeats: i64,
+    heartbeats_sent: i64,
 }
 
 impl EtcdStore {
     pub(super) fn new(config: &EtcdConfig) -> Self {
         let (client, prefix) = (EtcdClient::new(config), config.prefix.clone());
-        Self { client, prefix, compacts: config.compact, revision: 0, lease: None, heartbeats: 0 }
+        Self { client, prefix, compacts: config.compact, revision: 0, lease: None, heartbeats_sent: 0 }
     }
 
     fn key(&self, name: &str) -> String {
@@ -59,16 +57,16 @@ impl EtcdStore {
 
     fn is_current(&self, manifest: &Manifest) -> Result<Compare, LogError> {
         let key = self.key(MANIFEST);
-        Ok(if manifest.is_empty() { Compare::is_absent(key) } else { Compare::holds(key, encode(manifest)?) })
+        Ok(if manifest.is_empty() { Compare::is_absent(key) } else { Compare::has_value(key, encode(manifest)?) })
     }
 
     async fn transaction(&mut self, compare: Vec<Compare>, success: Vec<RequestOp>) -> Result<TxnResponse, LogError> {
-        let answer: TxnResponse = self.client.call("/etcdserverpb.KV/Txn", TxnRequest { compare, success }).await?;
-        self.revision = answer.header.as_ref().map_or(0, |header| header.revision);
-        Ok(answer)
+        let response: TxnResponse = self.client.call("/etcdserverpb.KV/Txn", TxnRequest { compare, success }).await?;
+        self.revision = response.header.as_ref().map_or(0, |header| header.revision);
+        Ok(response)
     }
 
-    /// Does all at one moment, and answers what was read.
+    /// Runs all operations atomically, and returns the values read.
     async fn run(&mut self, operations: Vec<RequestOp>) -> Result<BTreeMap<String, Bytes>, LogError> {
         let ranges = self.transaction(Vec::new(), operations).await?.responses.into_iter().filter_map(|op| op.range);
         Ok(ranges.flat_map(|range| range.kvs).map(|pair| (pair.key, pair.value)).collect())
@@ -80,7 +78,7 @@ impl EtcdStore {
         }
         match self.client.call("/etcdserverpb.KV/Compact", CompactionRequest { revision: self.revision }).await {
             Err(error) if error.to_string().contains("has been compacted") => Ok(()),
-            answer => answer,
+            response => response,
         }
     }
 }
@@ -133,35 +131,35 @@ impl LogStore for EtcdStore {
 
 #[async_trait]
 impl LogWatch for EtcdStore {
-    async fn look(&mut self) -> Result<Watched, LogError> {
+    async fn poll(&mut self) -> Result<WatchState, LogError> {
         let first = self.heartbeat_key("");
         let all = RequestOp::get(first.clone()..self.heartbeat_key(&char::MAX.to_string()));
         let mut found = self.run(vec![RequestOp::get(self.key(MANIFEST)), all]).await?;
         let manifest = found.remove(&self.key(MANIFEST)).map(|value| decode(&value)).transpose()?;
         let heartbeats =
             found.into_iter().filter_map(|(key, value)| Some((key.strip_prefix(&first)?.to_owned(), value)));
-        Ok(Watched { owner: manifest.map(Manifest::into_owner), heartbeats: heartbeats.collect() })
+        Ok(WatchState { owner: manifest.map(Manifest::into_owner), heartbeats: heartbeats.collect() })
     }
 
-    async fn beat(&mut self, daemon: &str, heartbeat: Bytes) -> Result<(), LogError> {
-        let lease = match self.lease.take().filter(|(_, granted)| granted.elapsed() < FORGET_AFTER) {
+    async fn put_heartbeat(&mut self, daemon: &str, heartbeat: Bytes) -> Result<(), LogError> {
+        let lease = match self.lease.take().filter(|(_, granted)| granted.elapsed() < HEARTBEAT_EXPIRES_AFTER) {
             Some(lease) => lease,
             None => {
-                let request = LeaseGrantRequest { seconds: 3 * FORGET_AFTER.as_secs().cast_signed() };
+                let request = LeaseGrantRequest { seconds: 3 * HEARTBEAT_EXPIRES_AFTER.as_secs().cast_signed() };
                 let LeaseGrantResponse { id } = self.client.call("/etcdserverpb.Lease/LeaseGrant", request).await?;
                 (id, Instant::now())
             }
         };
         self.run(vec![RequestOp::put(self.heartbeat_key(daemon), heartbeat, lease.0)]).await?;
-        (self.lease, self.heartbeats) = (Some(lease), self.heartbeats + 1);
-        // An idle log is never trimmed. The next trim names a failure.
-        if self.heartbeats % LOG_HEARTBEATS_KEPT == 0 {
+        (self.lease, self.heartbeats_sent) = (Some(lease), self.heartbeats_sent + 1);
+        // An idle log is never trimmed, so compact here too. A failure is reported by the next trim.
+        if self.heartbeats_sent % LOG_HEARTBEATS_KEPT == 0 {
             self.compact().await.ok();
         }
         Ok(())
     }
 
-    async fn forget(&mut self, daemon: &str) -> Result<(), LogError> {
+    async fn remove_heartbeat(&mut self, daemon: &str) -> Result<(), LogError> {
         self.run(vec![RequestOp::delete(self.heartbeat_key(daemon))]).await.map(drop)
     }
 }

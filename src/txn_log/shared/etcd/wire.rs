@@ -1,4 +1,4 @@
-//! The few fields of etcd's protocol that the log uses. Its client crates need `protoc` to build.
+//! The few fields of etcd's protocol that the log uses. They are defined here because etcd's client crates need `protoc` to build.
 
 use bytes::Bytes;
 use prost::Message;
@@ -39,12 +39,12 @@ impl Compare {
         Self { result: Self::GREATER, ..Self::is_absent(key) }
     }
 
-    pub(super) fn holds(key: String, value: Bytes) -> Self {
+    pub(super) fn has_value(key: String, value: Bytes) -> Self {
         Self { result: Self::EQUAL, target: Self::VALUE, key, version: None, value: Some(value) }
     }
 }
 
-/// One of the three.
+/// Exactly one of the three fields is set.
 #[derive(Message)]
 pub(super) struct RequestOp {
     #[prost(message, optional, tag = "1")]
@@ -60,7 +60,7 @@ impl RequestOp {
         Self { get: Some(keys.into()), ..Self::default() }
     }
 
-    /// Lease 0 is none.
+    /// A `lease` of 0 means no lease.
     pub(super) fn put(key: String, value: Bytes, lease: i64) -> Self {
         Self { put: Some(PutRequest { key, value, lease }), ..Self::default() }
     }
@@ -70,7 +70,7 @@ impl RequestOp {
     }
 }
 
-/// `RangeRequest` and `DeleteRangeRequest`. Without an end it is one key.
+/// Serves as both `RangeRequest` and `DeleteRangeRequest`. With an empty `range_end`, it selects a single key.
 #[derive(Message)]
 pub(super) struct KeySpan {
     #[prost(string, tag = "1")]

@@ -1,19 +1,18 @@
-//! The Kafka engine: one partition, a total order, and no compare-and-set.
+//! The Kafka engine: a single partition, which gives a total order but no compare-and-set.
 //!
-//! A writer proposes, and learns its fate by folding the topic up to its own record (`fold`). A record that arrives twice counts
-//! once, so Kafka's transactions and idempotent producers are not needed. Heartbeats have a topic of their own.
+//! A writer appends a proposal, and learns whether it was accepted by replaying the topic up to its own record (`replay`). A duplicate record is accepted only once, so Kafka's transactions and idempotent producers are not needed. Heartbeats use a separate topic.
 
-mod fold;
+mod replay;
 mod topic;
 
 use super::format::{Manifest, decode, encode};
 use super::store::{LogStore, contended};
 use crate::limits::{HEARTBEAT_EVERY, LOG_HEARTBEATS_KEPT};
 use crate::record::LogPosition;
-use crate::txn_log::{KafkaConfig, LogError, LogWatch, Watched};
+use crate::txn_log::{KafkaConfig, LogError, LogWatch, WatchState};
 use async_trait::async_trait;
 use bytes::Bytes;
-use fold::{Proposal, TopicFold};
+use replay::{Proposal, TopicState};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use tokio::time::Instant;
@@ -21,60 +20,59 @@ use topic::Topic;
 
 pub(super) struct KafkaStore {
     log: Topic,
-    fold: TopicFold,
-    beside: Topic,
+    state: TopicState,
+    heartbeat_topic: Topic,
     heartbeats: BTreeMap<String, Bytes>,
 }
 
 impl KafkaStore {
     pub(super) fn new(config: &KafkaConfig) -> Self {
-        let [log, beside] = ["", "_heartbeats"].map(|suffix| Topic::new(config, format!("{}{suffix}", config.topic)));
-        Self { log, fold: TopicFold::default(), beside, heartbeats: BTreeMap::new() }
+        let [log, heartbeat_topic] = ["", "_heartbeats"].map(|suffix| Topic::new(config, format!("{}{suffix}", config.topic)));
+        Self { log, state: TopicState::default(), heartbeat_topic, heartbeats: BTreeMap::new() }
     }
 
-    fn take(&mut self, offset: i64, proposal: Proposal) -> Result<bool, LogError> {
-        let counts = self.fold.fold(offset, proposal)?;
+    fn apply(&mut self, offset: i64, proposal: Proposal) -> Result<bool, LogError> {
+        let accepted = self.state.apply(offset, proposal)?;
         self.log.next = Some(offset + 1);
-        Ok(counts)
+        Ok(accepted)
     }
 
-    /// Folds some more records, and tells each one's verdict. Answers where the topic ends.
-    async fn read_on(&mut self, mut verdict: impl FnMut(i64, bool)) -> Result<i64, LogError> {
+    /// Replays the next batch of records, and calls `on_record` with each one's offset and whether it was accepted. Returns the topic's end offset.
+    async fn replay_next(&mut self, mut on_record: impl FnMut(i64, bool)) -> Result<i64, LogError> {
         let fetched = self.log.fetch().await?;
-        if fetched.are_first {
-            self.fold = TopicFold::default();
+        if fetched.from_start {
+            self.state = TopicState::default();
         }
         for found in fetched.records {
-            verdict(found.offset, self.take(found.offset, decode(&found.record.value.unwrap_or_default())?)?);
+            on_record(found.offset, self.apply(found.offset, decode(&found.record.value.unwrap_or_default())?)?);
         }
         Ok(fetched.end)
     }
 
-    /// Folds what the topic holds now, for as long as `goes_on` says. What comes meanwhile is not waited for: a busy owner would
-    /// keep a slow reader from ever ending.
-    async fn catch_up(&mut self, goes_on: impl Fn() -> bool) -> Result<(), LogError> {
-        let mut end = self.read_on(|_, _| ()).await?;
-        while self.log.is_before(end) && goes_on() {
-            end = end.min(self.read_on(|_, _| ()).await?);
+    /// Replays the topic up to its current end, while `should_continue` returns true. Records that arrive in the meantime are not waited for, or a slow reader might never finish while the owner is busy.
+    async fn catch_up(&mut self, should_continue: impl Fn() -> bool) -> Result<(), LogError> {
+        let mut end = self.replay_next(|_, _| ()).await?;
+        while self.log.is_before(end) && should_continue() {
+            end = end.min(self.replay_next(|_, _| ()).await?);
         }
         Ok(())
     }
 
-    /// Whether it counts.
+    /// Appends a proposal, and returns whether it was accepted.
     async fn propose(&mut self, proposal: Proposal) -> Result<bool, LogError> {
-        let own = self.log.produce(None, Some(&encode(&proposal)?)).await?;
-        if self.log.next == Some(own) {
-            // Nobody came between, so there is nothing to read.
-            return self.take(own, proposal);
+        let own_offset = self.log.produce(None, Some(&encode(&proposal)?)).await?;
+        if self.log.next == Some(own_offset) {
+            // No other record came in between, so there is nothing to read.
+            return self.apply(own_offset, proposal);
         }
-        // A topic that has gone back is read anew.
-        self.log.next.take_if(|next| *next > own);
-        let (mut fate, mut is_over) = (None, false);
-        while fate.is_none() && !is_over {
-            let end = self.read_on(|offset, counts| fate = fate.or((offset == own).then_some(counts))).await?;
-            is_over = !self.log.is_before(end);
+        // If the topic has been truncated, read it again from the start.
+        self.log.next.take_if(|next| *next > own_offset);
+        let (mut outcome, mut at_end) = (None, false);
+        while outcome.is_none() && !at_end {
+            let end = self.replay_next(|offset, accepted| outcome = outcome.or((offset == own_offset).then_some(accepted))).await?;
+            at_end = !self.log.is_before(end);
         }
-        fate.ok_or_else(contended)
+        outcome.ok_or_else(contended)
     }
 }
 
@@ -82,7 +80,7 @@ impl KafkaStore {
 impl LogStore for KafkaStore {
     async fn load(&mut self) -> Result<(Option<Manifest>, LogPosition), LogError> {
         self.catch_up(|| true).await?;
-        Ok((self.fold.manifest.clone(), self.fold.last))
+        Ok((self.state.manifest.clone(), self.state.last))
     }
 
     async fn swap(&mut self, _: &Manifest, new: &Manifest) -> Result<bool, LogError> {
@@ -94,7 +92,7 @@ impl LogStore for KafkaStore {
     }
 
     async fn entries(&mut self, positions: RangeInclusive<u64>) -> Result<Vec<Bytes>, LogError> {
-        Ok(self.fold.entries.range(positions).map(|(_, (_, value))| value.clone()).collect())
+        Ok(self.state.entries.range(positions).map(|(_, (_, value))| value.clone()).collect())
     }
 
     async fn put_part(&mut self, name: &str, value: Bytes) -> Result<(), LogError> {
@@ -102,49 +100,49 @@ impl LogStore for KafkaStore {
     }
 
     async fn part(&mut self, name: &str) -> Result<Option<Bytes>, LogError> {
-        Ok(self.fold.parts.get(name).map(|(_, value)| value.clone()))
+        Ok(self.state.parts.get(name).map(|(_, value)| value.clone()))
     }
 
     async fn sweep(&mut self, _: &Manifest) -> Result<(), LogError> {
-        self.log.delete_before(self.fold.anchor).await
+        self.log.delete_before(self.state.anchor).await
     }
 }
 
 #[async_trait]
 impl LogWatch for KafkaStore {
-    async fn look(&mut self) -> Result<Watched, LogError> {
-        // A large snapshot must delay no round. A claim after an owner that is not the newest is refused.
-        let begun = Instant::now();
-        self.catch_up(|| begun.elapsed() < HEARTBEAT_EVERY).await?;
+    async fn poll(&mut self) -> Result<WatchState, LogError> {
+        // A large snapshot must not delay a heartbeat round. A stale owner is harmless, because a takeover based on it is rejected.
+        let started_at = Instant::now();
+        self.catch_up(|| started_at.elapsed() < HEARTBEAT_EVERY).await?;
         loop {
-            let fetched = self.beside.fetch().await?;
+            let fetched = self.heartbeat_topic.fetch().await?;
             for found in fetched.records {
                 let daemon = String::from_utf8_lossy(&found.record.key.unwrap_or_default()).into_owned();
                 match found.record.value {
                     Some(heartbeat) => self.heartbeats.insert(daemon, heartbeat.into()),
                     None => self.heartbeats.remove(&daemon),
                 };
-                self.beside.next = Some(found.offset + 1);
+                self.heartbeat_topic.next = Some(found.offset + 1);
             }
-            if !self.beside.is_before(fetched.end) {
-                return Ok(Watched {
-                    owner: self.fold.manifest.clone().map(Manifest::into_owner),
+            if !self.heartbeat_topic.is_before(fetched.end) {
+                return Ok(WatchState {
+                    owner: self.state.manifest.clone().map(Manifest::into_owner),
                     heartbeats: self.heartbeats.clone(),
                 });
             }
         }
     }
 
-    async fn beat(&mut self, daemon: &str, heartbeat: Bytes) -> Result<(), LogError> {
-        let offset = self.beside.produce(Some(daemon), Some(&heartbeat)).await?;
+    async fn put_heartbeat(&mut self, daemon: &str, heartbeat: Bytes) -> Result<(), LogError> {
+        let offset = self.heartbeat_topic.produce(Some(daemon), Some(&heartbeat)).await?;
         if offset > LOG_HEARTBEATS_KEPT && offset % LOG_HEARTBEATS_KEPT == 0 {
-            // The next trim names a failure.
-            self.beside.delete_before(offset - LOG_HEARTBEATS_KEPT).await.ok();
+            // A failure is reported by the next trim.
+            self.heartbeat_topic.delete_before(offset - LOG_HEARTBEATS_KEPT).await.ok();
         }
         Ok(())
     }
 
-    async fn forget(&mut self, daemon: &str) -> Result<(), LogError> {
-        self.beside.produce(Some(daemon), None).await.map(drop)
+    async fn remove_heartbeat(&mut self, daemon: &str) -> Result<(), LogError> {
+        self.heartbeat_topic.produce(Some(daemon), None).await.map(drop)
     }
 }

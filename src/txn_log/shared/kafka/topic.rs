@@ -1,7 +1,7 @@
-//! A topic of one partition, and how far it was read.
+//! A single-partition topic, and the read position in it.
 
 use crate::limits::{LOG_PART_BYTES, LOG_REQUEST_MS};
-use crate::txn_log::shared::store::{mend_connection, timed, unavailable};
+use crate::txn_log::shared::store::{connection_remedy, with_timeout, unavailable};
 use crate::txn_log::{KafkaConfig, LogError, SaslMechanism};
 use rskafka::BackoffConfig;
 use rskafka::client::error::{Error, ProtocolError};
@@ -14,7 +14,7 @@ use std::time::{Duration, SystemTime};
 
 const FETCH_BYTES: i32 = 4 * LOG_PART_BYTES as i32;
 
-/// The log's callers try again themselves, and say why.
+/// Retries are brief, because the log's callers retry themselves and report the reason.
 const BACKOFF: BackoffConfig = BackoffConfig {
     init_backoff: Duration::from_millis(20),
     max_backoff: Duration::from_millis(100),
@@ -25,17 +25,17 @@ const BACKOFF: BackoffConfig = BackoffConfig {
 pub(super) struct Topic {
     config: KafkaConfig,
     name: String,
-    /// Taken for each request, so one that fails or is given up leaves none.
+    /// Taken out for each request, so a failed or cancelled request drops the client.
     client: Option<Arc<PartitionClient>>,
-    /// The offset to read next; `None`: the topic's first. The reader moves it.
+    /// The next offset to read, or `None` for the start of the topic. The caller advances it.
     pub(super) next: Option<i64>,
 }
 
 pub(super) struct Fetched {
     pub(super) records: Vec<RecordAndOffset>,
-    /// They are the topic's first, and follow nothing that was read before.
-    pub(super) are_first: bool,
-    /// The offset that the topic gives next.
+    /// Whether the records begin at the start of the topic, instead of continuing the previous read.
+    pub(super) from_start: bool,
+    /// The offset that the topic's next record will get.
     pub(super) end: i64,
 }
 
@@ -44,12 +44,12 @@ impl Topic {
         Self { config: config.clone(), name, client: None, next: None }
     }
 
-    /// Whether records below this offset are still to be read.
+    /// Whether unread records remain before this offset.
     pub(super) fn is_before(&self, end: i64) -> bool {
         self.next.is_none_or(|next| next < end)
     }
 
-    /// Answers the record's offset, once all replicas that are in sync have it.
+    /// Appends a record, and returns its offset once all in-sync replicas have it.
     pub(super) async fn produce(&mut self, key: Option<&str>, value: Option<&[u8]>) -> Result<i64, LogError> {
         let record = Record {
             key: key.map(Vec::from),
@@ -72,7 +72,7 @@ impl Topic {
             )));
         }
         self.next = Some(from);
-        Ok(Fetched { are_first: next != Some(from), end, records })
+        Ok(Fetched { from_start: next != Some(from), end, records })
     }
 
     pub(super) async fn delete_before(&mut self, offset: i64) -> Result<(), LogError> {
@@ -85,11 +85,11 @@ impl Topic {
     ) -> Result<T, LogError> {
         let client = match self.client.take() {
             Some(client) => client,
-            None => Arc::new(timed(Box::pin(self.connect())).await??),
+            None => Arc::new(with_timeout(Box::pin(self.connect())).await??),
         };
-        let answer = timed(Box::pin(request(Arc::clone(&client)))).await?.map_err(failed)?;
+        let result = with_timeout(Box::pin(request(Arc::clone(&client)))).await?.map_err(to_log_error)?;
         self.client = Some(client);
-        Ok(answer)
+        Ok(result)
     }
 
     async fn connect(&self) -> Result<PartitionClient, LogError> {
@@ -106,39 +106,39 @@ impl Topic {
                 SaslMechanism::ScramSha512 => SaslConfig::ScramSha512(login),
             });
         }
-        let client = builder.build().await.map_err(failed)?;
+        let client = builder.build().await.map_err(to_log_error)?;
         let create = format!("kafka-topics.sh --create --topic {name} --partitions 1 --config retention.ms=-1");
-        let topics = client.list_topics().await.map_err(failed)?;
+        let topics = client.list_topics().await.map_err(to_log_error)?;
         match topics.iter().find(|topic| topic.name == *name).map_or(0, |topic| topic.partitions.len()) {
             0 => Err(unavailable(format!("topic {name} is missing, or the user may not see it; create it: {create}"))),
-            1 => client.partition_client(name, 0, UnknownTopicHandling::Error).await.map_err(failed),
-            count => Err(LogError::Unfit(format!(
+            1 => client.partition_client(name, 0, UnknownTopicHandling::Error).await.map_err(to_log_error),
+            count => Err(LogError::Unusable(format!(
                 "topic {name} has {count} partitions, and only one has a total order; create it anew: {create}"
             ))),
         }
     }
 }
 
-/// Where the records begin, the records, and the topic's end.
+/// Returns the offset at which the records start, the records, and the topic's end offset.
 async fn fetch(client: Arc<PartitionClient>, next: Option<i64>) -> Result<(i64, (Vec<RecordAndOffset>, i64)), Error> {
     if let Some(next) = next {
         match client.fetch_records(next, 1..FETCH_BYTES, 0).await {
             Err(Error::ServerError { protocol_error: ProtocolError::OffsetOutOfRange, .. }) => {}
-            answer => return Ok((next, answer?)),
+            result => return Ok((next, result?)),
         }
     }
     let first = client.get_offset(OffsetAt::Earliest).await?;
     Ok((first, client.fetch_records(first, 1..FETCH_BYTES, 0).await?))
 }
 
-fn failed(error: Error) -> LogError {
-    let said = error.to_string();
-    let mend = match said.to_lowercase() {
-        said if said.contains("sasl") => "check log.user, log.password_file and log.sasl",
-        said if said.contains("authorization") => "let the user describe, read, write and delete in both topics",
-        said if said.contains("toolarge") => "raise the topic's max.message.bytes to 1 MB or more",
-        said if said.contains("notenoughreplicas") => "bring the topic's brokers back",
-        _ => mend_connection(&said),
+fn to_log_error(error: Error) -> LogError {
+    let message = error.to_string();
+    let remedy = match message.to_lowercase() {
+        lower if lower.contains("sasl") => "check log.user, log.password_file and log.sasl",
+        lower if lower.contains("authorization") => "let the user describe, read, write and delete in both topics",
+        lower if lower.contains("toolarge") => "raise the topic's max.message.bytes to 1 MB or more",
+        lower if lower.contains("notenoughreplicas") => "bring the topic's brokers back",
+        _ => connection_remedy(&message),
     };
-    unavailable(format!("{said}; {mend}"))
+    unavailable(format!("{message}; {remedy}"))
 }

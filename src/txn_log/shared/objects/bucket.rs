@@ -1,9 +1,9 @@
-//! The requests that the log makes of an object store.
+//! The requests that the log sends to an object store.
 
 use super::connect::connect;
 use crate::limits::LOG_OBJECTS_AT_ONCE;
 use crate::proto::transport::with_causes;
-use crate::txn_log::shared::store::{mend_connection, timed, unavailable};
+use crate::txn_log::shared::store::{connection_remedy, with_timeout, unavailable};
 use crate::txn_log::{LogError, ObjectStoreConfig};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -11,18 +11,18 @@ use object_store::path::Path;
 use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode};
 use std::sync::Arc;
 
-const NO_CONDITIONS: &str = "the store has no conditional put (If-None-Match), so two daemons could both commit; use one that has, or another log.kind";
+const NO_CONDITIONAL_PUT: &str = "the store has no conditional put (If-None-Match), so two daemons could both commit; use one that has, or another log.kind";
 
 pub(super) struct Bucket {
     config: ObjectStoreConfig,
-    /// Taken for each request: after one that fails, the key's file is read again.
+    /// Taken out for each request, so the key file is read again after a failure.
     client: Option<Arc<dyn ObjectStore>>,
-    has_conditions: bool,
+    has_conditional_put: bool,
 }
 
 impl Bucket {
     pub(super) fn new(config: &ObjectStoreConfig) -> Self {
-        Self { config: config.clone(), client: None, has_conditions: false }
+        Self { config: config.clone(), client: None, has_conditional_put: false }
     }
 
     async fn request<T, F: Future<Output = Result<T, Error>>>(
@@ -30,14 +30,14 @@ impl Bucket {
         request: impl FnOnce(Arc<dyn ObjectStore>) -> F,
     ) -> Result<T, LogError> {
         let client = self.client.take().map_or_else(|| connect(&self.config), Ok)?;
-        let answer = timed(request(Arc::clone(&client))).await?.map_err(|error| failed(&error))?;
+        let result = with_timeout(request(Arc::clone(&client))).await?.map_err(|error| to_log_error(&error))?;
         self.client = Some(client);
-        Ok(answer)
+        Ok(result)
     }
 
-    /// The names in a folder, sorted.
-    pub(super) async fn list(&mut self, folder: &str) -> Result<Vec<String>, LogError> {
-        let listed = self.request(|client| client.list(Some(&folder.into())).try_collect::<Vec<_>>()).await?;
+    /// Lists the object names in a directory, sorted.
+    pub(super) async fn list(&mut self, dir: &str) -> Result<Vec<String>, LogError> {
+        let listed = self.request(|client| client.list(Some(&dir.into())).try_collect::<Vec<_>>()).await?;
         let mut names =
             Vec::from_iter(listed.iter().filter_map(|object| object.location.filename()).map(str::to_owned));
         names.sort_unstable();
@@ -60,18 +60,18 @@ impl Bucket {
         self.put_as(PutMode::Overwrite, name, bytes).await.map(drop)
     }
 
-    /// Finds out a store that ignores put-if-absent.
-    pub(super) async fn require_conditions(&mut self) -> Result<(), LogError> {
+    /// Fails if the store ignores put-if-absent.
+    pub(super) async fn require_conditional_put(&mut self) -> Result<(), LogError> {
         for _ in 0..2 {
-            self.has_conditions =
-                self.has_conditions || !self.put_as(PutMode::Create, "probe".into(), "probe".into()).await?;
+            self.has_conditional_put =
+                self.has_conditional_put || !self.put_as(PutMode::Create, "probe".into(), "probe".into()).await?;
         }
-        if self.has_conditions { Ok(()) } else { Err(LogError::Unfit(NO_CONDITIONS.into())) }
+        if self.has_conditional_put { Ok(()) } else { Err(LogError::Unusable(NO_CONDITIONAL_PUT.into())) }
     }
 
-    /// Put-if-absent: whether it was absent.
+    /// Put-if-absent. Returns whether the object was created.
     pub(super) async fn create(&mut self, name: String, bytes: Bytes) -> Result<bool, LogError> {
-        self.require_conditions().await?;
+        self.require_conditional_put().await?;
         self.put_as(PutMode::Create, name, bytes).await
     }
 
@@ -79,11 +79,11 @@ impl Bucket {
         let put = self.request(|client| async move {
             match client.put_opts(&name.into(), bytes.into(), mode.into()).await {
                 Err(Error::AlreadyExists { .. }) => Ok(false),
-                answer => answer.map(|_| true),
+                result => result.map(|_| true),
             }
         });
         let is_stored = put.await?;
-        // A server that refuses without reading the body resets the connection, and the next request would fail.
+        // A server that rejects a put without reading the body resets the connection, which would fail the next request.
         self.client.take_if(|_| !is_stored);
         Ok(is_stored)
     }
@@ -91,8 +91,8 @@ impl Bucket {
     pub(super) async fn delete(&mut self, names: Vec<String>) -> Result<(), LogError> {
         let paths = stream::iter(Vec::from_iter(names.into_iter().map(Path::from).map(Ok))).boxed();
         self.request(|client| async move {
-            let answers: Vec<_> = client.delete_stream(paths).collect().await;
-            answers
+            let results: Vec<_> = client.delete_stream(paths).collect().await;
+            results
                 .into_iter()
                 .filter_map(Result::err)
                 .find(|error| !matches!(error, Error::NotFound { .. }))
@@ -109,22 +109,22 @@ async fn get(client: Arc<dyn ObjectStore>, name: String) -> Result<Option<Bytes>
     }
 }
 
-fn failed(error: &Error) -> LogError {
-    let said = with_causes(error.to_string(), std::error::Error::source(error));
-    // S3's answer in full is a page of XML, which may repeat the request's signature.
-    let between = |from: &str| Some(said.split_once(from)?.1.split_once("</")?.0);
-    let what = between("<Code>")
+fn to_log_error(error: &Error) -> LogError {
+    let full_text = with_causes(error.to_string(), std::error::Error::source(error));
+    // S3's full response is a page of XML, which may include the request's signature.
+    let between = |from: &str| Some(full_text.split_once(from)?.1.split_once("</")?.0);
+    let summary = between("<Code>")
         .zip(between("<Message>"))
-        .map_or_else(|| said.clone(), |(code, message)| format!("{code}: {message}"));
-    let says = |words: &[&str]| words.iter().any(|word| said.contains(word));
-    let mend = match error {
-        Error::NotImplemented { .. } => return LogError::Unfit(NO_CONDITIONS.into()),
-        _ if says(&["NotImplemented"]) => return LogError::Unfit(NO_CONDITIONS.into()),
-        _ if says(&["NoSuchBucket"]) => "create the bucket, or correct log.url",
-        _ if says(&["SignatureDoesNotMatch", "InvalidAccessKeyId"]) => "check log.user and log.password_file",
-        _ if says(&["Forbidden", "Permission denied"]) => "let untorn list, read, write and delete in that folder",
-        _ if says(&["StorageFull", "Quota", "No space left"]) => "free some space in the store",
-        _ => mend_connection(&said),
+        .map_or_else(|| full_text.clone(), |(code, message)| format!("{code}: {message}"));
+    let mentions = |words: &[&str]| words.iter().any(|word| full_text.contains(word));
+    let remedy = match error {
+        Error::NotImplemented { .. } => return LogError::Unusable(NO_CONDITIONAL_PUT.into()),
+        _ if mentions(&["NotImplemented"]) => return LogError::Unusable(NO_CONDITIONAL_PUT.into()),
+        _ if mentions(&["NoSuchBucket"]) => "create the bucket, or correct log.url",
+        _ if mentions(&["SignatureDoesNotMatch", "InvalidAccessKeyId"]) => "check log.user and log.password_file",
+        _ if mentions(&["Forbidden", "Permission denied"]) => "let untorn list, read, write and delete in that folder",
+        _ if mentions(&["StorageFull", "Quota", "No space left"]) => "free some space in the store",
+        _ => connection_remedy(&full_text),
     };
-    unavailable(format!("{what}; {mend}"))
+    unavailable(format!("{summary}; {remedy}"))
 }

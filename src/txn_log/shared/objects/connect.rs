@@ -1,4 +1,4 @@
-//! The client of an object store. The library's own HTTP client would bring a second TLS provider.
+//! Creates the object store client. It uses a custom HTTP client, because the library's would add a second TLS provider.
 
 use crate::txn_log::shared::https::{WebConnector, connector};
 use crate::txn_log::shared::store::unavailable;
@@ -40,13 +40,13 @@ impl HttpService for Hyper {
     }
 }
 
-/// The log's own folder.
+/// Returns a store rooted at the log's directory.
 pub(super) fn connect(config: &ObjectStoreConfig) -> Result<Arc<dyn ObjectStore>, LogError> {
-    let (scheme, place) = config.url.split_once("://").unwrap_or_default();
-    let (bucket, folder) = place.split_once('/').unwrap_or_default();
-    let folder = Path::parse(folder).map_err(|error| LogError::Unfit(format!("{error}; correct log.url")))?;
+    let (scheme, location) = config.url.split_once("://").unwrap_or_default();
+    let (bucket, dir) = location.split_once('/').unwrap_or_default();
+    let dir = Path::parse(dir).map_err(|error| LogError::Unusable(format!("{error}; correct log.url")))?;
     let http = Hyper(Client::builder(TokioExecutor::new()).build(connector(config.tls.as_ref(), "http/1.1")?));
-    // The log's callers try again themselves, and say why.
+    // Retry only once: the log's callers retry themselves and report the reason.
     let retry = RetryConfig { max_retries: 1, ..RetryConfig::default() };
     let store: Box<dyn ObjectStore> = match scheme {
         "s3" => Box::new(
@@ -67,12 +67,12 @@ pub(super) fn connect(config: &ObjectStoreConfig) -> Result<Arc<dyn ObjectStore>
         }
         _ => Box::new(LocalFileSystem::new().with_fsync(true)),
     };
-    Ok(Arc::new(PrefixStore::new(store, folder)))
+    Ok(Arc::new(PrefixStore::new(store, dir)))
 }
 
 fn s3(config: &ObjectStoreConfig) -> Result<AmazonS3Builder, LogError> {
     let mut builder = match &config.credentials {
-        // A session token or endpoint in the environment belongs to another key.
+        // Ignore the environment: a session token or endpoint there belongs to another key.
         Some(key) => AmazonS3Builder::new()
             .with_access_key_id(&key.user)
             .with_secret_access_key(key.password().map_err(unavailable)?),

@@ -1,20 +1,18 @@
-//! The object-store engine. Its one condition is put-if-absent.
+//! The object-store engine. The only conditional operation it needs is put-if-absent.
 //!
-//! The manifest stands in numbered **roots**, of which the highest counts. An entry is an object named by epoch and position.
-//! Nothing keeps a fenced owner from creating either, also under a name that a trim has freed. Therefore:
+//! The manifest is stored in numbered **roots**, of which the highest is current. An entry is an object named by epoch and position. Nothing prevents a fenced owner from creating either, even under a name that a trim has freed. Therefore:
 //!
-//! - A write counts only if its writer's root is still the highest afterwards.
-//! - A takeover has two steps. One root raises the epoch. Then the old epoch's entries are listed, and a second root says where
-//!   the new epoch starts: what arrives later under the old one is never read. Whoever finds the first step takes the second.
+//! - A write is valid only if its writer's root is still the highest afterward.
+//! - A takeover has two steps. A first root increments the epoch. Then the old epoch's entries are listed, and a second root records where the new epoch starts, so anything that arrives later under the old epoch is never read. Any process that finds only the first step done performs the second.
 
 mod bucket;
 mod connect;
 
-use super::format::{Manifest, decode, encode, foreign};
+use super::format::{Manifest, decode, encode, not_a_log};
 use super::store::{LogStore, contended};
-use crate::limits::{LOG_OBJECT_BYTES, LOG_OBJECT_OVERHEAD_BYTES, LOG_RACES};
+use crate::limits::{LOG_OBJECT_BYTES, LOG_OBJECT_OVERHEAD_BYTES, LOG_RACE_ATTEMPTS};
 use crate::record::{Epoch, LogPosition};
-use crate::txn_log::{LogError, LogWatch, ObjectStoreConfig, Watched};
+use crate::txn_log::{LogError, LogWatch, ObjectStoreConfig, WatchState};
 use async_trait::async_trait;
 use bucket::Bucket;
 use bytes::Bytes;
@@ -22,14 +20,14 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-/// A listing is not of one moment: it may miss a root that comes, and must not miss all that go.
+/// A listing is not atomic: it may miss a root that is being created, so it must not also miss all older ones because they were deleted.
 const ROOTS_KEPT: u64 = 4;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Root {
     number: u64,
     manifest: Option<Manifest>,
-    /// Whose entries count from each position on.
+    /// For each start position, the epoch whose entries are valid from there on.
     starts: BTreeMap<u64, Epoch>,
 }
 
@@ -58,7 +56,7 @@ fn entry_name(epoch: Epoch, position: u64) -> String {
 
 pub(super) struct BucketStore {
     bucket: Bucket,
-    /// The one that was read or written last.
+    /// The root that was most recently read or written.
     root: Root,
 }
 
@@ -68,7 +66,7 @@ impl BucketStore {
     }
 
     async fn roots(&mut self) -> Result<Vec<u64>, LogError> {
-        self.bucket.list("root").await?.iter().map(|name| name.parse().map_err(|_| foreign())).collect()
+        self.bucket.list("root").await?.iter().map(|name| name.parse().map_err(|_| not_a_log())).collect()
     }
 
     async fn is_highest(&mut self, number: u64) -> Result<bool, LogError> {
@@ -84,28 +82,28 @@ impl BucketStore {
     }
 
     async fn write_root(&mut self, root: Root) -> Result<bool, LogError> {
-        let counts =
+        let is_current =
             self.bucket.create(root_name(root.number), encode(&root)?).await? && self.is_highest(root.number).await?;
-        if counts {
+        if is_current {
             self.root = root;
         }
-        Ok(counts)
+        Ok(is_current)
     }
 
-    /// Also those that do not count, by position.
+    /// Lists all stored entries in position order, including invalid ones from fenced owners.
     async fn stored_entries(&mut self) -> Result<Vec<(Epoch, u64)>, LogError> {
         let parse = |name: &String| {
             let (position, epoch) = name.split_once('-')?;
             Some((Epoch(epoch.parse().ok()?), position.parse().ok()?))
         };
-        self.bucket.list("entry").await?.iter().map(|name| parse(name).ok_or_else(foreign)).collect()
+        self.bucket.list("entry").await?.iter().map(|name| parse(name).ok_or_else(not_a_log)).collect()
     }
 }
 
 #[async_trait]
 impl LogStore for BucketStore {
     async fn load(&mut self) -> Result<(Option<Manifest>, LogPosition), LogError> {
-        for _ in 0..LOG_RACES {
+        for _ in 0..LOG_RACE_ATTEMPTS {
             let manifest = self.read_root().await?;
             let stored = self.stored_entries().await?;
             let last = stored.iter().rfind(|(epoch, at)| manifest.is_none() || self.root.epoch_at(*at) == Some(*epoch));
@@ -137,7 +135,7 @@ impl LogStore for BucketStore {
         if self.is_highest(self.root.number).await? {
             return Ok(true);
         }
-        // It may have come before the fence.
+        // A newer root exists, but the entry may have been stored before the fence.
         let now = self.load().await?.0.filter(|now| now.log_id == manifest.log_id && now.version >= manifest.version);
         Ok(now.is_some_and(|now| now.trimmed < position) && self.root.epoch_at(position.0) == Some(manifest.epoch))
     }
@@ -185,21 +183,21 @@ impl LogStore for BucketStore {
 
 #[async_trait]
 impl LogWatch for BucketStore {
-    async fn look(&mut self) -> Result<Watched, LogError> {
+    async fn poll(&mut self) -> Result<WatchState, LogError> {
         let owner = self.read_root().await?.map(Manifest::into_owner);
         let daemons = self.bucket.list("heartbeat").await?;
         let values = self.bucket.get_all(daemons.iter().map(|daemon| format!("heartbeat/{daemon}")).collect()).await?;
         let heartbeats = daemons.into_iter().zip(values).filter_map(|(daemon, value)| Some((daemon, value?)));
-        Ok(Watched { owner, heartbeats: heartbeats.collect() })
+        Ok(WatchState { owner, heartbeats: heartbeats.collect() })
     }
 
-    async fn beat(&mut self, daemon: &str, heartbeat: Bytes) -> Result<(), LogError> {
-        // The first write of a daemon and of `log copy`, before either changes a log.
-        self.bucket.require_conditions().await?;
+    async fn put_heartbeat(&mut self, daemon: &str, heartbeat: Bytes) -> Result<(), LogError> {
+        // This is the first write of a daemon or of `log copy`, so the check runs before either changes a log.
+        self.bucket.require_conditional_put().await?;
         self.bucket.put(format!("heartbeat/{daemon}"), heartbeat).await
     }
 
-    async fn forget(&mut self, daemon: &str) -> Result<(), LogError> {
+    async fn remove_heartbeat(&mut self, daemon: &str) -> Result<(), LogError> {
         self.bucket.delete(vec![format!("heartbeat/{daemon}")]).await
     }
 }

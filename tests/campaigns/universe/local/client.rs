@@ -1,6 +1,6 @@
-//! A client: it appends to lists, moves money, deletes, reads, dawdles, and writes down what it saw.
+//! A client that appends to lists, transfers money, deletes, reads and idles, and records what it observed.
 
-use super::{Cluster, Life, TABLES, served};
+use super::{Cluster, Node, TABLES, call_leader};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -12,32 +12,32 @@ use untorn::local::{LocalError, Reason};
 use untorn::record::HybridTime;
 use untorn::tablet::KeyRange;
 
-/// A table's place in [`TABLES`], and a row's id.
-pub(super) type Place = (usize, i64);
+/// A table's index in [`TABLES`], and a row's ID.
+pub(super) type RowRef = (usize, i64);
 pub(super) const LISTS: usize = 0;
 pub(super) const ACCOUNTS: usize = 1;
 
 #[derive(Debug)]
 pub(super) enum Step {
-    Read(Place, Option<String>),
+    Read(RowRef, Option<String>),
     Scanned(usize, Vec<(i64, String)>),
-    Wrote(Place, Option<String>),
-    /// Its write was refused, and who was named.
-    Lost(Place, Option<String>),
+    Wrote(RowRef, Option<String>),
+    /// A write was rejected as a conflict, with the winning transaction's ID if the error named one.
+    Lost(RowRef, Option<String>),
 }
 
 #[derive(Debug)]
 pub(super) struct Attempt {
-    pub(super) begun: Instant,
+    pub(super) started_at: Instant,
     pub(super) snapshot: HybridTime,
     pub(super) is_past: bool,
-    /// With when it was asked for, and when it came.
+    /// The transaction's ID, with when it was requested and when it was received.
     pub(super) id: Option<(String, Instant, Instant)>,
     pub(super) steps: Vec<Step>,
     /// When its commit was sent.
     pub(super) committing: Option<Instant>,
-    /// What it was told, and when: by the commit, then by asking.
-    pub(super) told: Vec<(TransactionOutcome, Instant)>,
+    /// The outcomes that the client received, and when: first from the commit, then from outcome queries.
+    pub(super) outcomes: Vec<(TransactionOutcome, Instant)>,
 }
 
 impl Attempt {
@@ -45,7 +45,7 @@ impl Attempt {
         self.steps.iter().map(|step| if let Step::Scanned(_, rows) = step { rows.len() } else { 0 }).sum()
     }
 
-    pub(super) fn writes(&self) -> BTreeMap<Place, Option<String>> {
+    pub(super) fn writes(&self) -> BTreeMap<RowRef, Option<String>> {
         self.steps
             .iter()
             .filter_map(|step| if let Step::Wrote(at, value) = step { Some((*at, value.clone())) } else { None })
@@ -55,36 +55,36 @@ impl Attempt {
 
 struct Session<'a> {
     cluster: &'a Cluster,
-    life: Arc<Life>,
+    node: Arc<Node>,
     transaction: Arc<LocalTransaction>,
     attempt: Attempt,
 }
 
-type Done<T = ()> = Result<T, LocalError>;
+type LocalResult<T = ()> = Result<T, LocalError>;
 
 impl<'a> Session<'a> {
-    async fn begin(cluster: &'a Cluster, at: ScanAt) -> Done<Self> {
-        let (tables, life) = cluster.leader().await;
+    async fn begin(cluster: &'a Cluster, at: ScanAt) -> LocalResult<Self> {
+        let (tables, node) = cluster.leader().await;
         let transaction = tables.begin(at)?;
         let (snapshot, is_past) = (transaction.snapshot(), at != ScanAt::Safe);
         let attempt = Attempt {
-            begun: Instant::now(),
+            started_at: Instant::now(),
             snapshot,
             is_past,
             id: None,
             steps: Vec::new(),
             committing: None,
-            told: Vec::new(),
+            outcomes: Vec::new(),
         };
-        Ok(Self { cluster, life, transaction, attempt })
+        Ok(Self { cluster, node, transaction, attempt })
     }
 
-    fn place(&self, table: usize) -> Place {
-        // Negative ones, too, and of several lengths.
-        (table, (self.cluster.world.chance(|chance| chance.below(self.cluster.keys)) as i64 - 2) * 97)
+    fn random_row(&self, table: usize) -> RowRef {
+        // Includes negative IDs, and IDs of several lengths.
+        (table, (self.cluster.world.with_rng(|rng| rng.below(self.cluster.keys)) as i64 - 2) * 97)
     }
 
-    async fn read(&mut self, at: Place) -> Done<Option<String>> {
+    async fn read(&mut self, at: RowRef) -> LocalResult<Option<String>> {
         let table = self.transaction.table(TABLES[at.0])?;
         let row = self.transaction.get(&table, &table.key(&[at.1.to_string().into()])?).await?;
         let value = row.map(|row| String::from_utf8_lossy(table.cells(&row)[1].unwrap()).into_owned());
@@ -92,8 +92,8 @@ impl<'a> Session<'a> {
         Ok(value)
     }
 
-    async fn scan(&mut self, place: usize) -> Done {
-        let table = self.transaction.table(TABLES[place])?;
+    async fn scan(&mut self, table_index: usize) -> LocalResult {
+        let table = self.transaction.table(TABLES[table_index])?;
         let (mut scan, mut rows) = (self.transaction.scan(&table, KeyRange::default(), None)?, Vec::new());
         while let Some(page) = scan.next().await? {
             let text = |cell: Option<&[u8]>| String::from_utf8_lossy(cell.unwrap()).into_owned();
@@ -103,14 +103,14 @@ impl<'a> Session<'a> {
                     .map(|cells| (text(cells[0]).parse::<i64>().unwrap(), text(cells[1]))),
             );
         }
-        self.attempt.steps.push(Step::Scanned(place, rows));
+        self.attempt.steps.push(Step::Scanned(table_index, rows));
         Ok(())
     }
 
-    async fn write(&mut self, at: Place, value: Option<String>) -> Done {
+    async fn write(&mut self, at: RowRef, value: Option<String>) -> LocalResult {
         if self.attempt.id.is_none() {
-            let asked = Instant::now();
-            self.attempt.id = Some((self.transaction.id().await?, asked, Instant::now()));
+            let requested_at = Instant::now();
+            self.attempt.id = Some((self.transaction.id().await?, requested_at, Instant::now()));
         }
         let change = match &value {
             Some(value) => LocalChange::Put(vec![Some(at.1.to_string().into()), Some(value.clone().into())]),
@@ -127,10 +127,10 @@ impl<'a> Session<'a> {
         written
     }
 
-    async fn transfer(&mut self) -> Done {
-        let amount = self.cluster.world.chance(|chance| chance.between(1, 9)) as i64;
+    async fn transfer(&mut self) -> LocalResult {
+        let amount = self.cluster.world.with_rng(|rng| rng.between(1, 9)) as i64;
         for change in [-amount, amount] {
-            let at = self.place(ACCOUNTS);
+            let at = self.random_row(ACCOUNTS);
             let balance = self.read(at).await?.map_or(0, |balance| balance.parse::<i64>().unwrap()) + change;
             // An empty account has no row.
             self.write(at, (balance != 0).then(|| balance.to_string())).await?;
@@ -138,44 +138,44 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    async fn step(&mut self, mark: &str) -> Done {
+    async fn step(&mut self, tag: &str) -> LocalResult {
         let world = &self.cluster.world;
         let longest = self.cluster.settings.max_transaction_duration.as_millis() as u64;
-        match world.chance(|chance| chance.below(if self.attempt.is_past { 3 } else { 9 })) {
-            0 => self.scan(world.chance(|chance| chance.below(2))).await,
-            1 => self.read(self.place(world.chance(|chance| chance.below(2)))).await.map(drop),
+        match world.with_rng(|rng| rng.below(if self.attempt.is_past { 3 } else { 9 })) {
+            0 => self.scan(world.with_rng(|rng| rng.below(2))).await,
+            1 => self.read(self.random_row(world.with_rng(|rng| rng.below(2)))).await.map(drop),
             2 => {
                 world.sleep_ms(1, 2 * longest).await;
                 Ok(())
             }
             3..6 => self.transfer().await,
             _ => {
-                let at = self.place(LISTS);
+                let at = self.random_row(LISTS);
                 let list = self.read(at).await?.unwrap_or_default();
-                self.write(at, (list.len() < 80).then(|| format!("{list} {mark}"))).await
+                self.write(at, (list.len() < 80).then(|| format!("{list} {tag}"))).await
             }
         }
     }
 
-    async fn transact(&mut self, mark: &str) -> Done {
-        for _ in 0..self.cluster.world.chance(|chance| chance.between(1, 4)) {
-            self.step(mark).await?;
+    async fn transact(&mut self, tag: &str) -> LocalResult {
+        for _ in 0..self.cluster.world.with_rng(|rng| rng.between(1, 4)) {
+            self.step(tag).await?;
         }
-        if self.attempt.id.is_none() || self.cluster.world.chance(|chance| chance.happens(0.05)) {
+        if self.attempt.id.is_none() || self.cluster.world.with_rng(|rng| rng.happens(0.05)) {
             return Ok(());
         }
         self.attempt.committing = Some(Instant::now());
-        // Some clients vanish while they commit.
-        let patience =
-            self.cluster.world.chance(|chance| if chance.happens(0.1) { chance.skewed(1, 200) } else { 1 << 20 });
-        let Ok(committed) = tokio::time::timeout(Duration::from_millis(patience), self.transaction.commit()).await
+        // Some clients disconnect while they commit.
+        let timeout_ms =
+            self.cluster.world.with_rng(|rng| if rng.happens(0.1) { rng.skewed(1, 200) } else { 1 << 20 });
+        let Ok(committed) = tokio::time::timeout(Duration::from_millis(timeout_ms), self.transaction.commit()).await
         else {
             return Ok(());
         };
         match &committed {
-            Ok(time) => self.attempt.told.push((TransactionOutcome::Committed(*time), Instant::now())),
+            Ok(time) => self.attempt.outcomes.push((TransactionOutcome::Committed(*time), Instant::now())),
             Err(error) if error.reason != Reason::OutcomeUnknown => {
-                self.attempt.told.push((TransactionOutcome::Aborted, Instant::now()))
+                self.attempt.outcomes.push((TransactionOutcome::Aborted, Instant::now()))
             }
             Err(_) => {}
         }
@@ -188,16 +188,16 @@ pub(super) async fn work(cluster: Arc<Cluster>, client: usize) {
     for number in (0..).take_while(|_| !cluster.is_over.load(Relaxed)) {
         world.sleep_ms(5, 300).await;
         let past =
-            HybridTime::from_micros(world.now().micros() - world.chance(|chance| chance.skewed(1_000, 40_000_000)));
-        let at = if world.chance(|chance| chance.happens(0.1)) { ScanAt::Time(past) } else { ScanAt::Safe };
-        // The clock may have gone back across a restart: then only what lies below a commit never changes.
+            HybridTime::from_micros(world.now().micros() - world.with_rng(|rng| rng.skewed(1_000, 40_000_000)));
+        let at = if world.with_rng(|rng| rng.happens(0.1)) { ScanAt::Time(past) } else { ScanAt::Safe };
+        // The clock may have gone back across a restart, so only times below a commit are guaranteed not to change.
         let is_closed =
             |time| cluster.history.lock().unwrap().iter().any(|earlier| !earlier.is_past && earlier.snapshot >= time);
         let at = if matches!(at, ScanAt::Time(time) if !is_closed(time)) { ScanAt::Safe } else { at };
         let Ok(mut session) = Session::begin(&cluster, at).await else { continue };
-        let ended = served(&Arc::clone(&session.life), session.transact(&format!("{client}.{number}"))).await;
-        world.reached(match ended.as_ref().map_err(|error| error.reason) {
-            Ok(()) if session.attempt.told.is_empty() => "a transaction only reads, or its client vanishes",
+        let result = call_leader(&Arc::clone(&session.node), session.transact(&format!("{client}.{number}"))).await;
+        world.reached(match result.as_ref().map_err(|error| error.reason) {
+            Ok(()) if session.attempt.outcomes.is_empty() => "a transaction only reads, or its client vanishes",
             Ok(()) => "a commit",
             Err(Reason::Conflict) => "a conflict",
             Err(Reason::Expired) => "a transaction expires",
@@ -207,36 +207,36 @@ pub(super) async fn work(cluster: Arc<Cluster>, client: usize) {
         });
         // A leader that was replaced pins nothing.
         let is_pinned = !session.attempt.is_past
-            && !world.is_active(super::Kind::LeaderChange)
+            && !world.is_active(super::FaultKind::LeaderChange)
             && !world.all_reached().contains_key("a leader has ended");
-        match ended {
+        match result {
             Err(error) if error.reason == Reason::TimeNotKept && is_pinned => {
-                world.broken(format!("an open snapshot: {error}"))
+                world.report_violation(format!("an open snapshot: {error}"))
             }
-            _ => world.event((), || format!("client {client}: {ended:?} {:?}", session.attempt)),
+            _ => world.event((), || format!("client {client}: {result:?} {:?}", session.attempt)),
         }
         let Session { attempt, transaction, .. } = session;
         drop(transaction);
         cluster.history.lock().unwrap().push(attempt);
-        ask_for_outcome(&cluster).await;
-        if world.chance(|chance| chance.happens(0.02)) {
-            let (tables, life) = cluster.leader().await;
-            served(&life, tables.trim()).await.ok();
+        query_outcome(&cluster).await;
+        if world.with_rng(|rng| rng.happens(0.02)) {
+            let (tables, node) = cluster.leader().await;
+            call_leader(&node, tables.trim()).await.ok();
         }
     }
 }
 
-/// Of the newest transaction, or of any.
-async fn ask_for_outcome(cluster: &Cluster) {
+/// Queries the outcome of the newest transaction, or of a random one.
+async fn query_outcome(cluster: &Cluster) {
     let attempts = cluster.history.lock().unwrap().len();
-    let place = cluster.world.chance(|chance| if chance.happens(0.5) { attempts - 1 } else { chance.below(attempts) });
-    let Some((id, ..)) = cluster.history.lock().unwrap()[place].id.clone() else { return };
-    let (tables, life) = cluster.leader().await;
-    let asked = Instant::now();
-    match served(&life, tables.outcome(&id)).await {
-        Ok(outcome) => cluster.history.lock().unwrap()[place].told.push((outcome, asked.max(Instant::now()))),
+    let index = cluster.world.with_rng(|rng| if rng.happens(0.5) { attempts - 1 } else { rng.below(attempts) });
+    let Some((id, ..)) = cluster.history.lock().unwrap()[index].id.clone() else { return };
+    let (tables, node) = cluster.leader().await;
+    let requested_at = Instant::now();
+    match call_leader(&node, tables.outcome(&id)).await {
+        Ok(outcome) => cluster.history.lock().unwrap()[index].outcomes.push((outcome, requested_at.max(Instant::now()))),
         Err(error) if error.reason == Reason::Unavailable => {}
-        Err(error) => cluster.world.broken(format!("the outcome of {id}: {error}")),
+        Err(error) => cluster.world.report_violation(format!("the outcome of {id}: {error}")),
     }
 }
 

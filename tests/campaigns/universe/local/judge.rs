@@ -1,15 +1,15 @@
-//! Snapshot isolation, said in the slowest way: the log's commits in their order are the truth, and every client has seen one moment of it.
+//! A naive checker for snapshot isolation: the commits in the log, in order, are the truth, and every transaction must have seen one snapshot of them.
 
-use super::client::{ACCOUNTS, Attempt, Place, Step};
+use super::client::{ACCOUNTS, Attempt, RowRef, Step};
 use std::collections::BTreeMap;
 use untorn::applier::local::TransactionOutcome;
 use untorn::coordinator::{Entry, Item, LocalItem, LocalSettings};
 use untorn::record::{HybridTime, LogPosition};
 use untorn::txn_log::{MemoryLog, TransactionLog};
 
-/// When each transaction committed, by the time and node of its id.
+/// Each transaction's commit time, keyed by the time and node of its ID.
 pub(super) type Commits = BTreeMap<(u64, u64), HybridTime>;
-type Judged = Result<(), String>;
+type CheckResult = Result<(), String>;
 
 pub(super) async fn commits(mut log: MemoryLog) -> Commits {
     let (mut commits, mut from) = (Commits::new(), LogPosition(1));
@@ -25,51 +25,51 @@ pub(super) async fn commits(mut log: MemoryLog) -> Commits {
     }
 }
 
-fn parts(id: &str) -> (u64, u64) {
+fn parse_id(id: &str) -> (u64, u64) {
     let mut numbers = id.split('-').map(|number| number.parse().unwrap());
     (numbers.next().unwrap(), numbers.next().unwrap())
 }
 
 fn id_of(attempt: &Attempt) -> Option<(u64, u64)> {
-    attempt.id.as_ref().map(|(id, ..)| parts(id))
+    attempt.id.as_ref().map(|(id, ..)| parse_id(id))
 }
 
-struct Truth<'a> {
+struct Checker<'a> {
     history: &'a [Attempt],
     commits: &'a Commits,
     /// Every committed write.
-    versions: BTreeMap<Place, BTreeMap<HybridTime, Option<String>>>,
+    versions: BTreeMap<RowRef, BTreeMap<HybridTime, Option<String>>>,
 }
 
-pub(super) fn judge(history: &[Attempt], commits: &Commits, settings: &LocalSettings) -> Judged {
-    let mut truth = Truth { history, commits, versions: BTreeMap::new() };
+pub(super) fn check(history: &[Attempt], commits: &Commits, settings: &LocalSettings) -> CheckResult {
+    let mut checker = Checker { history, commits, versions: BTreeMap::new() };
     for attempt in history {
-        for (at, value) in truth.committed(attempt).map(|_| attempt.writes()).unwrap_or_default() {
-            let time = truth.committed(attempt).unwrap();
-            truth.versions.entry(at).or_default().insert(time, value);
+        for (at, value) in checker.committed(attempt).map(|_| attempt.writes()).unwrap_or_default() {
+            let time = checker.committed(attempt).unwrap();
+            checker.versions.entry(at).or_default().insert(time, value);
         }
     }
     for attempt in history {
-        let judged = truth.reads(attempt).and(truth.writes(attempt, settings)).and(truth.answers(attempt, settings));
-        judged.map_err(|broken| {
-            format!("{broken}; in {:?} at snapshot {}", attempt.id.as_ref().map(|id| &id.0), attempt.snapshot)
+        let result = checker.check_reads(attempt).and(checker.check_writes(attempt, settings)).and(checker.check_outcomes(attempt, settings));
+        result.map_err(|violation| {
+            format!("{violation}; in {:?} at snapshot {}", attempt.id.as_ref().map(|id| &id.0), attempt.snapshot)
         })?;
     }
-    truth.ids_rise()
+    checker.check_ids_increase()
 }
 
-impl Truth<'_> {
+impl Checker<'_> {
     fn committed(&self, attempt: &Attempt) -> Option<HybridTime> {
         self.commits.get(&id_of(attempt)?).copied()
     }
 
-    /// Its snapshot, with its own writes on top.
-    fn reads(&self, attempt: &Attempt) -> Judged {
-        let shown = |versions: &BTreeMap<HybridTime, Option<String>>| {
+    /// Checks that the transaction read its snapshot, overlaid with its own writes.
+    fn check_reads(&self, attempt: &Attempt) -> CheckResult {
+        let visible = |versions: &BTreeMap<HybridTime, Option<String>>| {
             versions.range(..=attempt.snapshot).next_back()?.1.clone()
         };
-        let mut rows: BTreeMap<Place, String> =
-            self.versions.iter().filter_map(|(at, versions)| Some((*at, shown(versions)?))).collect();
+        let mut rows: BTreeMap<RowRef, String> =
+            self.versions.iter().filter_map(|(at, versions)| Some((*at, visible(versions)?))).collect();
         let sum: i64 =
             rows.iter().filter(|(at, _)| at.0 == ACCOUNTS).map(|(_, balance)| balance.parse::<i64>().unwrap()).sum();
         if sum != 0 {
@@ -95,20 +95,20 @@ impl Truth<'_> {
         Ok(())
     }
 
-    /// The first writer wins, and only a writer that the snapshot does not show.
-    fn writes(&self, attempt: &Attempt, settings: &LocalSettings) -> Judged {
+    /// Checks that the first writer wins, and that only a writer outside the snapshot causes a conflict.
+    fn check_writes(&self, attempt: &Attempt, settings: &LocalSettings) -> CheckResult {
         if let Some(Step::Lost(at, Some(winner))) = attempt.steps.last() {
             let winner =
-                self.history.iter().find(|other| id_of(other) == Some(parts(winner))).ok_or("the winner is nobody")?;
+                self.history.iter().find(|other| id_of(other) == Some(parse_id(winner))).ok_or("the winner is nobody")?;
             if self.committed(winner).is_some_and(|time| time <= attempt.snapshot) {
                 return Err(format!("it was cancelled for a write of {at:?} that its snapshot shows"));
             }
         }
         let Some(time) = self.committed(attempt) else { return Ok(()) };
-        if attempt.committing.is_none_or(|sent| sent - attempt.begun > settings.max_transaction_duration) {
+        if attempt.committing.is_none_or(|sent| sent - attempt.started_at > settings.max_transaction_duration) {
             return Err("it committed without being asked to, or after its duration".into());
         }
-        let is_lost = |at: &Place| self.versions[at].range(attempt.snapshot.next()..time).next().is_some();
+        let is_lost = |at: &RowRef| self.versions[at].range(attempt.snapshot.next()..time).next().is_some();
         attempt
             .writes()
             .into_keys()
@@ -116,27 +116,27 @@ impl Truth<'_> {
             .map_or(Ok(()), |at| Err(format!("it overwrote a write of {at:?} that it had not seen")))
     }
 
-    /// What it was told is true, and whoever begins after that at the same leader or a later one sees it.
-    fn answers(&self, attempt: &Attempt, settings: &LocalSettings) -> Judged {
+    /// Checks that the reported outcomes are true, and that a reported commit is visible to transactions that start afterward on the same or a later leader.
+    fn check_outcomes(&self, attempt: &Attempt, settings: &LocalSettings) -> CheckResult {
         let committed = self.committed(attempt);
-        for (told, when) in &attempt.told {
-            let is_true = match told {
+        for (outcome, when) in &attempt.outcomes {
+            let is_true = match outcome {
                 TransactionOutcome::Committed(time) => committed == Some(*time),
                 TransactionOutcome::Aborted => committed.is_none(),
                 TransactionOutcome::Open => false,
-                // A new leader's times begin some seconds ahead.
+                // A new leader's timestamps start a few seconds ahead.
                 TransactionOutcome::TooLongAgo => {
-                    *when - attempt.begun >= settings.max_transaction_duration || self.has_new_leader(attempt)
+                    *when - attempt.started_at >= settings.max_transaction_duration || self.has_new_leader(attempt)
                 }
             };
             if !is_true {
-                return Err(format!("it was told {told:?}, and committed at {committed:?}"));
+                return Err(format!("it was told {outcome:?}, and committed at {committed:?}"));
             }
             let node = id_of(attempt).map(|id| id.1);
             let misses = |later: &&Attempt| {
-                later.begun > *when && id_of(later).map(|id| id.1) >= node && Some(later.snapshot) < committed
+                later.started_at > *when && id_of(later).map(|id| id.1) >= node && Some(later.snapshot) < committed
             };
-            if matches!(told, TransactionOutcome::Committed(_)) && self.history.iter().any(|later| misses(&later)) {
+            if matches!(outcome, TransactionOutcome::Committed(_)) && self.history.iter().any(|later| misses(&later)) {
                 return Err("a later snapshot does not show it".into());
             }
         }
@@ -147,16 +147,16 @@ impl Truth<'_> {
         self.history.iter().any(|other| id_of(other).map(|id| id.1) > id_of(attempt).map(|id| id.1))
     }
 
-    fn ids_rise(&self) -> Judged {
+    fn check_ids_increase(&self) -> CheckResult {
         let ids: Vec<_> = self
             .history
             .iter()
             .filter_map(|attempt| attempt.id.as_ref())
-            .map(|(id, asked, given)| (parts(id), *asked, *given))
+            .map(|(id, requested_at, received_at)| (parse_id(id), *requested_at, *received_at))
             .collect();
-        for (earlier, _, given) in &ids {
+        for (earlier, _, received_at) in &ids {
             if let Some((later, ..)) =
-                ids.iter().find(|(later, asked, _)| asked > given && later.1 >= earlier.1 && later.0 <= earlier.0)
+                ids.iter().find(|(later, requested_at, _)| requested_at > received_at && later.1 >= earlier.1 && later.0 <= earlier.0)
             {
                 return Err(format!("the id {later:?} was given after {earlier:?}"));
             }

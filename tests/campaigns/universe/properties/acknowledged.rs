@@ -1,12 +1,12 @@
-//! Nothing is acknowledged beyond what is durable: whatever a server may forget is in the log.
+//! Nothing is acknowledged beyond what is durable: everything that a server may discard is in the log.
 
 use crate::universe::server::Server;
 use untorn::record::OpId;
 
-/// What does not hold, if anything: the log holds the stream up to `held`, and the server may forget what ends at `upto`.
-pub fn broken(server: &Server, held: OpId, upto: u64) -> Option<String> {
-    let item = server.item_after(if held.index == u64::MAX { held.term } else { held.term.saturating_sub(1) })?;
+/// Returns the violation, if any. The log has the stream up to `checkpoint`, and the server may discard records up to `upto`.
+pub fn violation(server: &Server, checkpoint: OpId, upto: u64) -> Option<String> {
+    let item = server.item_after(if checkpoint.index == u64::MAX { checkpoint.term } else { checkpoint.term.saturating_sub(1) })?;
     (item.end <= upto).then(|| {
-        format!("acknowledged: {} may forget {upto}, and the log holds it only up to {held}: {item:?}", server.name)
+        format!("acknowledged: {} may forget {upto}, and the log holds it only up to {checkpoint}: {item:?}", server.name)
     })
 }

@@ -1,4 +1,4 @@
-//! Old versions go: once a tablet was told of safe times further apart than it keeps versions for, its horizon has risen.
+//! Old versions expire: once a tablet has received safe times that are further apart than its retention period, its horizon has advanced.
 
 use crate::universe::storage::SimStore;
 use untorn::record::{HybridTime, LogPosition};
@@ -6,10 +6,10 @@ use untorn::tablet::format::decode;
 use untorn::tablet::keys::KeyKind;
 use untorn::tablet::store::Read;
 
-/// What does not hold, if anything: the horizon on this disk should have come to this time.
-pub fn broken(disk: &SimStore, time: HybridTime) -> Option<String> {
-    let kept = disk.get(KeyKind::Horizon.space(), &KeyKind::Horizon.only()).ok()?;
-    let horizon = kept.map(|kept| decode::<(LogPosition, HybridTime)>("the horizon", &kept).unwrap());
-    let has_risen = horizon.is_some_and(|(_, horizon)| horizon >= time);
-    (!has_risen).then(|| format!("aged: versions are kept from {horizon:?} on, and {time} is long over"))
+/// Returns a violation if the horizon on this disk has not reached `time`.
+pub fn violation(disk: &SimStore, time: HybridTime) -> Option<String> {
+    let stored = disk.get(KeyKind::Horizon.space(), &KeyKind::Horizon.single_key()).ok()?;
+    let horizon = stored.map(|kept| decode::<(LogPosition, HybridTime)>("the horizon", &kept).unwrap());
+    let has_advanced = horizon.is_some_and(|(_, horizon)| horizon >= time);
+    (!has_advanced).then(|| format!("aged: versions are kept from {horizon:?} on, and {time} is long over"))
 }

@@ -1,7 +1,6 @@
-//! What the replica tablets carry on in their own WALs comes to what the source held, at every time; and the safe times in
-//! them are promises that are kept.
+//! The replica tablets' own WALs reproduce the source's state at every point in time, and the safe times in them are honored.
 
-use crate::universe::history::{History, Number, RowKey, TABLES, Value};
+use crate::universe::history::{History, TxnNumber, RowKey, TABLES, Value};
 use crate::universe::storage::SimStore;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,18 +11,18 @@ use untorn::record::{HybridTime, OpId};
 use untorn::tablet::change_log::{ChangeLog, ChangeLogError, ReadChanges};
 use untorn::tablet::engine::{Engine, TabletWals};
 
-/// When a row was written: the commit's hybrid time, and the place in its tablet's WAL.
-type When = (u64, u64);
+/// When a row was written: the commit's hybrid time, and the index in the tablet's WAL.
+type WriteTime = (u64, u64);
 
 /// Every version of every row in the tablets' WALs.
 #[derive(Default)]
-pub struct Carried {
-    rows: BTreeMap<RowKey, BTreeMap<When, Option<Value>>>,
-    /// A promise that was not kept.
-    wrong: Option<String>,
+pub struct ReplicaWals {
+    rows: BTreeMap<RowKey, BTreeMap<WriteTime, Option<Value>>>,
+    /// A violation that was found while reading.
+    error: Option<String>,
 }
 
-impl Carried {
+impl ReplicaWals {
     /// Reads a tablet's WAL from its beginning.
     pub async fn read(&mut self, tablet: Engine<SimStore>) -> Result<(), ChangeLogError> {
         let wals = TabletWals::new(vec![tablet]);
@@ -53,7 +52,7 @@ impl Carried {
                         Some(Record::Commit(commit)) => {
                             let time = commit.commit_hybrid_time;
                             if time <= safe_time {
-                                self.wrong = Some(format!("{name} commits at {time}, and {safe_time} was safe"));
+                                self.error = Some(format!("{name} commits at {time}, and {safe_time} was safe"));
                             }
                             newest = newest.max(time);
                             open.drain(..).for_each(|(at, write)| self.apply((time, at), write));
@@ -64,20 +63,20 @@ impl Carried {
                 }
             }
             if safe_time < newest {
-                self.wrong = Some(format!("{name} is idle, and says no safe time above {newest}"));
+                self.error = Some(format!("{name} is idle, and says no safe time above {newest}"));
             }
         }
         Ok(())
     }
 
-    fn apply(&mut self, when: When, write: Write) {
+    fn apply(&mut self, when: WriteTime, write: Write) {
         let table = TABLES.iter().position(|name| *name == write.table).unwrap();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let value = match write.operation {
             Some(Operation::Put(row)) => Some([text(&row.values[1]), text(&row.values[2])]),
             Some(Operation::Truncate(_)) => {
-                // Rows that are older, or another stream's, may come later.
-                self.wrong = Some(format!("{} is emptied in one record, under a common clock", write.table));
+                // Older rows, or another stream's rows, may arrive after the truncation.
+                self.error = Some(format!("{} is emptied in one record, under a common clock", write.table));
                 return;
             }
             _ => None,
@@ -85,21 +84,21 @@ impl Carried {
         self.rows.entry((table, text(&write.key[0]))).or_default().insert(when, value);
     }
 
-    /// What does not hold, if anything, for a reader at this time.
-    pub fn broken(&self, history: &History, time: HybridTime) -> Option<String> {
-        if let Some(wrong) = &self.wrong {
-            return Some(format!("carried: {wrong}"));
+    /// Returns the violation, if any, for a reader at this time.
+    pub fn violation(&self, history: &History, time: HybridTime) -> Option<String> {
+        if let Some(error) = &self.error {
+            return Some(format!("carried: {error}"));
         }
         let seen = (0..).zip(&history.txns).filter(|(_, txn)| txn.committed && txn.time <= time);
         let expected: BTreeMap<_, _> =
-            history.rows_after(&seen.map(|(number, _): (Number, _)| number).collect()).collect();
-        let carried = self.rows.iter().filter_map(|(key, versions)| {
+            history.rows_after(&seen.map(|(number, _): (TxnNumber, _)| number).collect()).collect();
+        let actual = self.rows.iter().filter_map(|(key, versions)| {
             let (_, value) = versions.range(..=(time.to_u64(), u64::MAX)).next_back()?;
             Some((key, value.as_ref()?))
         });
-        let carried: BTreeMap<_, _> = carried.collect();
-        let key = carried.keys().chain(expected.keys()).find(|key| carried.get(*key) != expected.get(*key))?;
-        let (carried, expected) = (carried.get(key), expected.get(key));
-        Some(format!("carried: {key:?} is {carried:?} at {time}, and was {expected:?}"))
+        let actual: BTreeMap<_, _> = actual.collect();
+        let key = actual.keys().chain(expected.keys()).find(|key| actual.get(*key) != expected.get(*key))?;
+        let (actual, expected) = (actual.get(key), expected.get(key));
+        Some(format!("carried: {key:?} is {actual:?} at {time}, and was {expected:?}"))
     }
 }

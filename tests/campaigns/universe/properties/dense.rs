@@ -1,13 +1,13 @@
-//! No later transaction before an earlier one: the numbers of every sequence are seen without a gap.
+//! No transaction is visible before an earlier one: every sequence is seen without gaps.
 
 use super::Snapshot;
 use crate::universe::history::SEQUENCE;
 use std::collections::BTreeMap;
 
-/// What does not hold, if anything.
-pub fn broken(seen: &Snapshot) -> Option<String> {
+/// Returns the violation, if any.
+pub fn violation(snapshot: &Snapshot) -> Option<String> {
     let mut sequences: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
-    for (id, _) in seen.table(SEQUENCE) {
+    for (id, _) in snapshot.table(SEQUENCE) {
         if let Some((sequence, number)) = id.split_once('.').filter(|(sequence, _)| *sequence != "head") {
             let (count, last) = sequences.entry(sequence).or_default();
             *count += 1;

@@ -1,9 +1,9 @@
-//! When nothing is left to do nothing is left: no transaction record, no provisional record.
+//! An idle system retains nothing: no transaction record and no provisional record.
 
 use untorn::tablet::TabletStats;
 
-/// What does not hold, if anything.
-pub fn broken(transactions: usize, tablets: &[TabletStats]) -> Option<String> {
+/// Returns the violation, if any.
+pub fn violation(transactions: usize, tablets: &[TabletStats]) -> Option<String> {
     if transactions > 0 {
         return Some(format!("idle: {transactions} transactions are not forgotten"));
     }

@@ -1,4 +1,4 @@
-//! What must hold, one property a file. The oracle ([`model`]) is exact; the others are cheap, and know nothing of it.
+//! The properties that must hold, one per file. The oracle ([`model`]) is exact; the others are cheap and independent of it.
 
 pub mod acknowledged;
 pub mod aged;
@@ -18,7 +18,7 @@ pub mod shown;
 pub mod swept;
 pub mod whole;
 
-use super::history::{ENTRIES, MARKERS, Number, RowKey, TABLES, Value, counted};
+use super::history::{ENTRIES, MARKERS, TxnNumber, RowKey, TABLES, Value, add_count};
 use super::shapes::cell;
 use std::collections::{BTreeMap, BTreeSet};
 use untorn::record::{Cell, Column, Row, TableSchema};
@@ -29,42 +29,42 @@ use untorn::tablet::VersionedRow;
 pub struct Snapshot {
     /// The rows.
     pub rows: BTreeMap<RowKey, Value>,
-    /// The transactions whose markers are among them, with how many markers.
-    pub markers: BTreeMap<Number, u32>,
+    /// The number of marker rows seen, by transaction.
+    pub markers: BTreeMap<TxnNumber, u32>,
 }
 
 impl Snapshot {
-    /// Adds a row of a table, whose shapes are among these.
+    /// Adds a row of a table whose schema versions are in `schemas`.
     ///
     /// # Errors
-    /// A row that no source ever wrote: of another shape, or twice.
-    pub fn add(&mut self, table: usize, shapes: &[TableSchema], row: VersionedRow) -> Result<(), String> {
+    /// The source never wrote this row: it has the wrong schema or values, or is a duplicate.
+    pub fn add(&mut self, table: usize, schemas: &[TableSchema], row: VersionedRow) -> Result<(), String> {
         let name = TABLES[table];
         let Some(Row { schema_version, cells }) = row.row else {
             return Err(format!("a delete among the rows of {name}"));
         };
-        let Some(shape) = shapes.iter().find(|shape| shape.name == name && shape.version == schema_version) else {
+        let Some(schema) = schemas.iter().find(|shape| shape.name == name && shape.version == schema_version) else {
             return Err(format!("a row of {name} is of version {schema_version}, which nobody knows"));
         };
-        let text = |wanted: &str| {
-            let place = shape.columns.iter().position(|column| column.name == wanted)?;
-            match cells.get(place)? {
+        let text = |column_name: &str| {
+            let index = schema.columns.iter().position(|column| column.name == column_name)?;
+            match cells.get(index)? {
                 Cell::Text(text) => Some(String::from_utf8_lossy(text).into_owned()),
                 Cell::Null | Cell::Unchanged => None,
             }
         };
         let (Some(id), Some(a), Some(b)) = (text("id"), text("a"), text("b")) else {
-            return Err(format!("a row of {name} reads {cells:?} as {:?}", shape.columns));
+            return Err(format!("a row of {name} reads {cells:?} as {:?}", schema.columns));
         };
         let value = [a, b];
         let is_right = |column: &Column| text(&column.name).as_deref() == cell(&column.name, &id, &value);
-        if let Some(wrong) = shape.columns.iter().find(|column| !is_right(column)) {
+        if let Some(wrong) = schema.columns.iter().find(|column| !is_right(column)) {
             return Err(format!("the row {id} of {name} reads {cells:?}, which is wrong in {:?}", wrong.name));
         }
         let [a, b] = value;
         if table == ENTRIES {
             let of_content = self.rows.entry((table, id)).or_default();
-            *of_content = counted(Some(&*of_content).filter(|[count, _]| !count.is_empty()), 1).unwrap_or_default();
+            *of_content = add_count(Some(&*of_content).filter(|[count, _]| !count.is_empty()), 1).unwrap_or_default();
             return Ok(());
         }
         if row.key.columns() != Some(vec![id.as_bytes().to_vec()]) {
@@ -80,8 +80,8 @@ impl Snapshot {
         }
     }
 
-    /// The transactions seen.
-    pub fn visible(&self) -> BTreeSet<Number> {
+    /// The visible transactions.
+    pub fn visible(&self) -> BTreeSet<TxnNumber> {
         self.markers.keys().copied().collect()
     }
 

@@ -1,17 +1,17 @@
-//! What only rises: checkpoints, safe time, epochs, the positions of the log; and a decision is made once.
+//! Checkpoints, safe time, epochs and log positions only increase, and each transaction is decided once.
 
 use crate::universe::world::World;
 use std::collections::{BTreeMap, BTreeSet};
 use untorn::coordinator::{Entry, Item, ReadPoint};
 use untorn::record::{Epoch, HybridTime, LogPosition, OpId, SourceTabletId, TransactionId};
 
-/// What is reached when a stream leaves.
-pub const LEAVES: &str = "a stream leaves";
+/// The notable state that is reached when a stream leaves.
+pub const STREAM_LEAVES: &str = "a stream leaves";
 
-/// The entry and the time from which a part of a table is shown, or hidden.
-type Turned = (LogPosition, HybridTime, bool);
+/// The log position and the time from which a table part is visible (true) or hidden (false).
+type VisibilityChange = (LogPosition, HybridTime, bool);
 
-/// Sees every entry of the log.
+/// Observes every entry of the log.
 #[derive(Default)]
 pub struct LogWatch {
     last: LogPosition,
@@ -20,64 +20,64 @@ pub struct LogWatch {
     streams: BTreeMap<SourceTabletId, (String, OpId, Epoch)>,
     decided: BTreeSet<TransactionId>,
     slots: BTreeSet<SourceTabletId>,
-    /// By stream and table.
-    switches: BTreeMap<(String, String), Vec<Turned>>,
+    /// The visibility changes, by stream and table.
+    switches: BTreeMap<(String, String), Vec<VisibilityChange>>,
 }
 
 impl LogWatch {
-    /// How far the log holds a stream.
+    /// Returns a stream's checkpoint in the log.
     pub fn checkpoint(&self, name: &str) -> OpId {
-        self.streams.values().rev().find(|(of, _, _)| of == name).map_or(OpId::ZERO, |(_, checkpoint, _)| *checkpoint)
+        self.streams.values().rev().find(|(stream_name, _, _)| stream_name == name).map_or(OpId::ZERO, |(_, checkpoint, _)| *checkpoint)
     }
 
-    /// The last entry that landed.
+    /// The position of the last appended entry.
     pub fn last(&self) -> LogPosition {
         self.last
     }
 
-    /// Whether a reader at this point sees the stream's part of the table.
-    pub fn shows(&self, stream: &str, table: &str, at: ReadPoint) -> bool {
+    /// Whether the stream's part of the table is visible at this read point.
+    pub fn is_visible(&self, stream: &str, table: &str, at: ReadPoint) -> bool {
         let switches = self.switches.get(&(stream.to_owned(), table.to_owned())).into_iter().flatten();
         let switch = switches.rev().find(|(position, time, _)| *position <= at.position && *time <= at.time);
-        switch.is_some_and(|(_, _, shown)| *shown)
+        switch.is_some_and(|(_, _, visible)| *visible)
     }
 
-    fn turned(&mut self, world: &World, stream: SourceTabletId, table: &str, (time, shown): (HybridTime, bool)) {
+    fn record_visibility(&mut self, world: &World, stream: SourceTabletId, table: &str, (time, visible): (HybridTime, bool)) {
         let Some((name, _, _)) = self.streams.get(&stream) else { return };
-        let (last, what) = (self.last, if shown { "shown" } else { "hidden" });
-        world.event((last, time, shown), || format!("{table} of {stream} {name} is {what} from {last} and {time} on"));
+        let (last, label) = (self.last, if visible { "shown" } else { "hidden" });
+        world.event((last, time, visible), || format!("{table} of {stream} {name} is {label} from {last} and {time} on"));
         let switches = self.switches.entry((name.clone(), table.to_owned())).or_default();
-        let reached = match (switches.last().is_some_and(|(_, _, shown)| *shown), shown) {
+        let reached = match (switches.last().is_some_and(|(_, _, visible)| *visible), visible) {
             (true, true) => "a table copied again is shown",
             (true, false) => "a table that was shown is hidden",
-            (false, true) if switches.iter().any(|(_, _, shown)| *shown) => "a table that was hidden is shown again",
+            (false, true) if switches.iter().any(|(_, _, visible)| *visible) => "a table that was hidden is shown again",
             _ => "",
         };
         if !reached.is_empty() {
             world.reached(reached);
-            world.switches();
+            world.notify_visibility_change();
         }
-        switches.push((self.last, time, shown));
+        switches.push((self.last, time, visible));
     }
 
-    /// How many streams' slots stand for good.
+    /// The number of streams whose slots are recorded in the log.
     pub fn slots(&self) -> usize {
         self.slots.len()
     }
 
-    /// An entry landed.
-    pub fn landed(&mut self, world: &World, at: LogPosition, epoch: Epoch, bytes: &[u8]) {
-        let rises = |what: &str, rises: bool| {
-            if !rises {
-                world.broken(format!("monotone: {what} goes back in the entry at {at}"));
+    /// Checks and records an appended entry.
+    pub fn on_append(&mut self, world: &World, at: LogPosition, epoch: Epoch, bytes: &[u8]) {
+        let check_increases = |what: &str, increases: bool| {
+            if !increases {
+                world.report_violation(format!("monotone: {what} goes back in the entry at {at}"));
             }
         };
-        rises("the log", at == self.last.next());
-        rises("the epoch", epoch >= self.epoch);
+        check_increases("the log", at == self.last.next());
+        check_increases("the epoch", epoch >= self.epoch);
         (self.last, self.epoch) = (at, epoch);
         let entry = match Entry::decode(bytes) {
             Ok(entry) => entry,
-            Err(error) => return world.broken(format!("the entry at {at} cannot be read: {error}")),
+            Err(error) => return world.report_violation(format!("the entry at {at} cannot be read: {error}")),
         };
         for item in &entry.items {
             match item {
@@ -85,9 +85,9 @@ impl LogWatch {
                     self.streams.insert(*stream, (name.clone(), OpId::ZERO, Epoch(0)));
                 }
                 Item::PullerOpened { stream, epoch } => {
-                    if let Some((_, _, held)) = self.streams.get_mut(stream) {
-                        rises("a puller's epoch", *epoch > *held);
-                        *held = *epoch;
+                    if let Some((_, _, current)) = self.streams.get_mut(stream) {
+                        check_increases("a puller's epoch", *epoch > *current);
+                        *current = *epoch;
                     }
                 }
                 Item::Slot { stream, start, .. } => {
@@ -98,23 +98,23 @@ impl LogWatch {
                 }
                 Item::Report(report) => {
                     if let Some((_, checkpoint, _)) = self.streams.get_mut(&report.stream) {
-                        rises("a checkpoint", report.follows == *checkpoint && report.upto >= *checkpoint);
+                        check_increases("a checkpoint", report.follows == *checkpoint && report.upto >= *checkpoint);
                         *checkpoint = report.upto;
                     }
                 }
-                Item::CopyShown { stream, table, time, .. } => self.turned(world, *stream, table, (*time, true)),
-                Item::CopyHidden { stream, table, time, .. } => self.turned(world, *stream, table, (*time, false)),
+                Item::CopyShown { stream, table, time, .. } => self.record_visibility(world, *stream, table, (*time, true)),
+                Item::CopyHidden { stream, table, time, .. } => self.record_visibility(world, *stream, table, (*time, false)),
                 Item::StreamShown { .. } => {
                     world.reached("a stream that joined takes part");
-                    world.switches();
+                    world.notify_visibility_change();
                 }
-                Item::StreamLeft { .. } => world.reached(LEAVES),
+                Item::StreamLeft { .. } => world.reached(STREAM_LEAVES),
                 Item::SafeTime { time } => {
-                    rises("safe time", *time > self.safe_time);
+                    check_increases("safe time", *time > self.safe_time);
                     self.safe_time = *time;
                 }
                 Item::Decision { transaction, .. } if !self.decided.insert(*transaction) => {
-                    world.broken(format!("monotone: {transaction} is decided again at {at}"));
+                    world.report_violation(format!("monotone: {transaction} is decided again at {at}"));
                 }
                 _ => {}
             }

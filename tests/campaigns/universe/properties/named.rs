@@ -1,15 +1,15 @@
-//! A leader has the streams of its configuration, and no others.
+//! A leader has exactly the streams in its configuration.
 
 use std::collections::BTreeSet;
 use untorn::applier::Inspector;
 
-/// What does not hold, if anything.
-pub async fn broken(leader: Inspector, named: BTreeSet<String>) -> Option<String> {
+/// Returns the violation, if any.
+pub async fn violation(leader: Inspector, configured: BTreeSet<String>) -> Option<String> {
     let live = leader.query(|machine, _| {
-        let live = machine.state().streams.iter().filter(|stream| !stream.is_gone());
+        let live = machine.state().streams.iter().filter(|stream| !stream.is_removed());
         live.map(|stream| stream.name.clone()).collect::<BTreeSet<_>>()
     });
-    // It may have ended meanwhile.
+    // The leader may have exited in the meantime.
     let live = live.await.ok()?;
-    (live != named).then(|| format!("named: the leader has {live:?}, and was told {named:?}"))
+    (live != configured).then(|| format!("named: the leader has {live:?}, and was told {configured:?}"))
 }

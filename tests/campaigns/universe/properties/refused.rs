@@ -1,21 +1,20 @@
-//! While a replica tablet refuses a write, the streams that carried its transaction to that tablet stand still, and no others
-//! for its sake.
+//! While a replica tablet rejects a write, the streams that carried its transaction to that tablet are stopped, and no other stream stops because of it.
 
 use untorn::applier::Inspector;
 use untorn::coordinator::Coordinator;
 use untorn::record::TransactionId;
 
-/// What does not hold, if anything. Nothing where no tablet refuses a write now.
-pub async fn broken(inspector: &Inspector) -> Option<String> {
-    let refused = inspector.holds().into_iter().find_map(|hold| Some((hold.tablet, hold.refused?.transaction)));
+/// Returns the violation, if any. Returns `None` if no tablet is rejecting a write.
+pub async fn violation(inspector: &Inspector) -> Option<String> {
+    let refused = inspector.apply_failures().into_iter().find_map(|hold| Some((hold.tablet, hold.refused?.transaction)));
     let (tablet, transaction) = refused.clone()?;
-    let wrong = inspector.query(move |machine, _| stands_wrong(machine, &tablet, transaction)).await.ok().flatten()?;
-    // The cause may have been mended in between.
-    let still = inspector.holds().into_iter().find_map(|hold| Some((hold.tablet, hold.refused?.transaction)));
-    (still == refused).then_some(wrong)
+    let mismatch = inspector.query(move |machine, _| check_stopped_streams(machine, &tablet, transaction)).await.ok().flatten()?;
+    // The cause may have been fixed in the meantime.
+    let still = inspector.apply_failures().into_iter().find_map(|hold| Some((hold.tablet, hold.refused?.transaction)));
+    (still == refused).then_some(mismatch)
 }
 
-fn stands_wrong(machine: &Coordinator, tablet: &str, transaction: TransactionId) -> Option<String> {
+fn check_stopped_streams(machine: &Coordinator, tablet: &str, transaction: TransactionId) -> Option<String> {
     let state = machine.state();
     let tablet = state.map.tablets.iter().find(|known| known.name == tablet)?.id;
     let branches = &state.transactions.get(transaction)?.branches;

@@ -1,11 +1,11 @@
-//! Nothing is shown that is not durable: whoever may be read from holds no read point that the log does not hold.
+//! Only durable state is visible: no read point is beyond the end of the log.
 
 use super::monotone::LogWatch;
 use untorn::applier::ReadState;
 
-/// What does not hold, if anything.
-pub fn broken(shown: &ReadState, log: &LogWatch) -> Option<String> {
-    let held = log.last();
-    let beyond = [shown.latest, shown.safe].into_iter().flatten().find(|point| point.position > held)?;
-    Some(format!("shown: {beyond:?}, and the log is durable up to {held} only"))
+/// Returns the violation, if any.
+pub fn violation(state: &ReadState, log: &LogWatch) -> Option<String> {
+    let durable = log.last();
+    let beyond = [state.latest, state.safe].into_iter().flatten().find(|point| point.position > durable)?;
+    Some(format!("shown: {beyond:?}, and the log is durable up to {durable} only"))
 }

@@ -1,5 +1,4 @@
-//! Once everything that nobody can see any more has been swept up, readers see the same as before, and nothing else is on the
-//! disk. It is tried on a copy of a tablet's disk, where every reader is at the end of the log.
+//! After a sweep has removed all versions that no reader can see, readers see the same as before, and nothing else is on disk. The check runs on a copy of a tablet's disk, with every reader at the end of the log.
 
 use crate::universe::storage::SimStore;
 use bytes::Bytes;
@@ -7,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::task::JoinSet;
 use untorn::coordinator::{Decided, ReadPoint, Work};
-use untorn::mvcc::Stamp;
+use untorn::mvcc::VersionMeta;
 use untorn::record::{
     BranchId, Cell, Column, Epoch, HybridTime, Key, LogPosition, OpId, ReplicaTabletId, Row, SourceTabletId, TableId,
     TableSchema, TransactionId, Write, WriteOp,
@@ -19,26 +18,26 @@ use untorn::tablet::memory::MemoryStore;
 use untorn::tablet::store::{Read, Store, StoreBatch};
 use untorn::tablet::{ApplyBatch, BranchWrites, ProvisionalBatch, ReadRequest, TabletError, TabletLeader};
 
-/// A table, a stream and a log of which the tablet knows nothing: a sweep goes on with what is written.
-const WRITTEN: (TableId, SourceTabletId, &str) = (TableId(u32::MAX), SourceTabletId(u32::MAX), "swept");
+/// A table, a stream and a log that are new to the tablet. They receive filler writes, because writes drive the sweep.
+const FILLER: (TableId, SourceTabletId, &str) = (TableId(u32::MAX), SourceTabletId(u32::MAX), "swept");
 /// Later than everything in a run.
 const LATER: HybridTime = HybridTime::from_micros(1 << 51);
 
-/// What readers see, by table and key: the row, its commit's time, and who wrote it.
-type Seen = BTreeMap<(TableId, Key), (Option<Row>, HybridTime, SourceTabletId)>;
+/// The visible rows, by table and key, each with its commit time and the stream that wrote it.
+type VisibleRows = BTreeMap<(TableId, Key), (Option<Row>, HybridTime, SourceTabletId)>;
 
-/// What does not hold on this tablet's disk, if anything.
+/// Returns the violation on this tablet's disk, if any.
 ///
 /// # Errors
-/// What a tablet answers that serves a copy of it.
-pub async fn broken(disk: &SimStore) -> Result<Option<String>, TabletError> {
+/// The tablet that serves the copy of the disk fails.
+pub async fn violation(disk: &SimStore) -> Result<Option<String>, TabletError> {
     let copy = MemoryStore::default();
     for space in [KeyKind::Binding, KeyKind::Version, KeyKind::Wal].map(KeyKind::space) {
         let mut batch = StoreBatch::default();
         for entry in disk.scan(space, &[], &[u8::MAX]) {
             let (key, value) = entry?;
-            // It is served for another log.
-            if key[..] != KeyKind::Binding.only() {
+            // Skip the binding, because the copy is served for another log.
+            if key[..] != KeyKind::Binding.single_key() {
                 batch.put(space, key.to_vec(), value.to_vec());
             }
         }
@@ -49,17 +48,17 @@ pub async fn broken(disk: &SimStore) -> Result<Option<String>, TabletError> {
     let mut tasks = JoinSet::new();
     workers.into_iter().for_each(|worker| drop(tasks.spawn(worker.into_task())));
     let Some(tablet) = engines.first() else { return Ok(None) };
-    let heard = tablet.announce(WRITTEN.2, ReplicaTabletId(1), Epoch(1)).await?.heard;
+    let received = tablet.announce(FILLER.2, ReplicaTabletId(1), Epoch(1)).await?.received;
     let tables: BTreeSet<_> = versions(&copy)?.into_iter().map(|(table, ..)| table).collect();
-    let before = seen(tablet, &tables, heard).await?;
-    let through = sweep(tablet, heard, versions(&copy)?.len()).await?;
-    if seen(tablet, &tables, through).await? != before {
+    let before = read_visible(tablet, &tables, received).await?;
+    let through = sweep(tablet, received, versions(&copy)?.len()).await?;
+    if read_visible(tablet, &tables, through).await? != before {
         return Ok(Some("swept: readers do not see the same as before".into()));
     }
     let left = versions(&copy)?;
     for (table, stream, time) in truncations(&copy)? {
-        // It is kept for older rows; that a copy which has them has emptied the table before is not looked at.
-        let is_older = |(of, _, stamp): &Version| (*of, stamp.stream) == (table, stream) && stamp.time < time;
+        // A truncation is retained for older rows. The check ignores that a copy with such rows may have emptied the table earlier.
+        let is_older = |(row_table, _, stamp): &Version| (*row_table, stamp.stream) == (table, stream) && stamp.time < time;
         if !left.iter().any(is_older) {
             return Ok(Some(format!(
                 "swept: a truncation of table {table} by {stream} at {time} stays, and nothing older"
@@ -67,19 +66,19 @@ pub async fn broken(disk: &SimStore) -> Result<Option<String>, TabletError> {
         }
     }
     for (table, row, stamp) in left {
-        // Where a row moved between two streams within one transaction, the delete stays beside it.
-        let is_shown = before.get(&(table, row.clone())).is_some_and(|(_, shown, _)| *shown == stamp.time);
-        if table != WRITTEN.0 && !is_shown && !is_hidden(&copy, (table, stamp.stream), stamp.time)? {
+        // If a row moved between two streams within one transaction, the delete is retained alongside it.
+        let is_visible = before.get(&(table, row.clone())).is_some_and(|(_, visible_at, _)| *visible_at == stamp.time);
+        if table != FILLER.0 && !is_visible && !is_hidden(&copy, (table, stamp.stream), stamp.time)? {
             return Ok(Some(format!("swept: {row:?} of table {table} stays as {stamp:?}, and nobody sees it")));
         }
     }
     Ok(None)
 }
 
-type Version = (TableId, Key, Stamp);
+type Version = (TableId, Key, VersionMeta);
 
 fn versions(store: &MemoryStore) -> Result<Vec<Version>, TabletError> {
-    let (from, below) = KeyKind::Version.all();
+    let (from, below) = KeyKind::Version.bounds();
     let version = |entry: Result<_, _>| {
         let (key, value): (Bytes, Bytes) = entry?;
         let VersionKey { table, row, time, stream } = VersionKey::parse(&key).unwrap();
@@ -90,7 +89,7 @@ fn versions(store: &MemoryStore) -> Result<Vec<Version>, TabletError> {
 }
 
 fn truncations(store: &MemoryStore) -> Result<Vec<(TableId, SourceTabletId, HybridTime)>, TabletError> {
-    let (from, below) = KeyKind::Truncation.all();
+    let (from, below) = KeyKind::Truncation.bounds();
     let truncation = |entry: Result<_, _>| {
         let (key, _): (Bytes, Bytes) = entry?;
         let mut parts = KeyReader(&key[1..]);
@@ -100,8 +99,7 @@ fn truncations(store: &MemoryStore) -> Result<Vec<(TableId, SourceTabletId, Hybr
     store.scan(KeyKind::Truncation.space(), &from, &below).map(truncation).collect()
 }
 
-/// Whether what a stream wrote to a table at this time is to be seen once a copy is shown: as far as a tablet knows, one may
-/// always come.
+/// Whether a stream's write to a table at this time would become visible with a future copy. As far as a tablet knows, one may always come.
 fn is_hidden(
     store: &MemoryStore,
     (table, stream): (TableId, SourceTabletId),
@@ -113,31 +111,31 @@ fn is_hidden(
     Ok(last.base.is_none() && last.time <= time)
 }
 
-async fn seen(
+async fn read_visible(
     tablet: &Engine<MemoryStore>,
     tables: &BTreeSet<TableId>,
     position: LogPosition,
-) -> Result<Seen, TabletError> {
+) -> Result<VisibleRows, TabletError> {
     let at = ReadPoint { position, time: LATER };
-    let mut seen = Seen::new();
+    let mut visible = VisibleRows::new();
     for &table in tables {
         let mut request = ReadRequest { table, at, key: None, after: None, history: false, max_bytes: 1 << 20 };
         loop {
             let page = tablet.read(request.clone()).await?;
-            seen.extend(page.rows.into_iter().map(|row| ((table, row.key), (row.row, row.time, row.stream))));
+            visible.extend(page.rows.into_iter().map(|row| ((table, row.key), (row.row, row.time, row.stream))));
             request.after = page.more_after;
             if request.after.is_none() {
                 break;
             }
         }
     }
-    Ok(seen)
+    Ok(visible)
 }
 
-/// Writes so much that the sweep comes round; answers how far the log is then.
-async fn sweep(tablet: &Engine<MemoryStore>, heard: LogPosition, versions: usize) -> Result<LogPosition, TabletError> {
-    let (table, stream, _) = WRITTEN;
-    let (owner, through) = (Epoch(1), LogPosition(heard.0 + 1));
+/// Writes enough rows for the sweep to complete a full pass. Returns the resulting log position.
+async fn sweep(tablet: &Engine<MemoryStore>, received: LogPosition, versions: usize) -> Result<LogPosition, TabletError> {
+    let (table, stream, _) = FILLER;
+    let (owner, through) = (Epoch(1), LogPosition(received.0 + 1));
     let column = Column { name: "k".into(), type_name: "text".into(), key: true };
     let write = |index: u64| {
         let name = index.to_be_bytes();
@@ -155,7 +153,7 @@ async fn sweep(tablet: &Engine<MemoryStore>, heard: LogPosition, versions: usize
             follows: OpId::ZERO,
             upto: OpId::end_of_term(1),
             schemas: vec![TableSchema { table, name: "public.swept".into(), version: 1, columns: vec![column] }],
-            branches: vec![BranchWrites { branch, number: 0, writes, adopt: None }],
+            branches: vec![BranchWrites { branch, xid: 0, writes, adopt: None }],
             rolled_back: Vec::new(),
             report_conflicts: false,
         })
@@ -165,7 +163,7 @@ async fn sweep(tablet: &Engine<MemoryStore>, heard: LogPosition, versions: usize
     let work = vec![Decided { position: through, work }];
     let safe = Some(ReadPoint { position: through, time: LATER });
     tablet
-        .apply(ApplyBatch { owner, follows: heard, through, safe, one_writer: false, awaited: Vec::new(), work })
+        .apply(ApplyBatch { owner, follows: received, through, safe, one_writer: false, awaited: Vec::new(), work })
         .await?;
     Ok(through)
 }

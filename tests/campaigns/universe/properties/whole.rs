@@ -1,13 +1,13 @@
-//! All or nothing: every row that a transaction marked is seen, or none.
+//! All or nothing: either all of a transaction's marker rows are visible, or none.
 
 use super::Snapshot;
 use crate::universe::history::MARKERS;
 
-/// What does not hold, if anything. Each marker says how many there are.
-pub fn broken(seen: &Snapshot) -> Option<String> {
-    seen.table(MARKERS).find_map(|(id, [number, of])| {
-        let count = seen.markers.get(&number.parse().ok()?)?;
-        (count.to_string() != *of)
-            .then(|| format!("whole: of transaction {number} {count} rows of {of} are seen ({id})"))
+/// Returns the violation, if any. Each marker contains the total number of its transaction's markers.
+pub fn violation(snapshot: &Snapshot) -> Option<String> {
+    snapshot.table(MARKERS).find_map(|(id, [number, total])| {
+        let count = snapshot.markers.get(&number.parse().ok()?)?;
+        (count.to_string() != *total)
+            .then(|| format!("whole: of transaction {number} {count} rows of {total} are seen ({id})"))
     })
 }

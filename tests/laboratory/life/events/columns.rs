@@ -37,7 +37,7 @@ fn drop_column(draw: &mut Draw) -> Event {
     event
 }
 
-/// The replica follows later, or only when untorn asks for it.
+/// Widens a column's type. The replica is migrated later, or only when a remedy says so.
 fn widen(draw: &mut Draw) -> Event {
     let table = draw.table();
     let (column, wider) = draw.pick(&[
@@ -56,7 +56,7 @@ fn widen(draw: &mut Draw) -> Event {
     event
 }
 
-/// The new row has an id that exists, so the old key refuses it.
+/// Adds a column to the primary key, and inserts a row with an existing ID, which the old key would reject.
 fn wider_key(draw: &mut Draw) -> Event {
     let table = draw.table();
     let sql = format!("SELECT lab.drop_key('{table}'); ALTER TABLE {table} ADD PRIMARY KEY (tenant, id)");

@@ -11,10 +11,10 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 
-/// The subject of the events that hold untorn up.
+/// The subject of the events that stop or pause untorn.
 pub const UNTORN: &str = "untorn";
 
-/// A name for `--only`, and what draws such an event.
+/// A name for `--only`, and the function that generates such an event.
 type Kind = (&'static str, fn(&mut Draw) -> Event);
 
 /// Kinds that may come before untorn's first start. Others rely on untorn having seen the state before them.
@@ -31,7 +31,7 @@ pub fn names() -> Vec<&'static str> {
 pub struct Draw {
     rng: SmallRng,
     setup: Setup,
-    /// Makes the names of new things unique.
+    /// A counter that makes generated names unique.
     number: u32,
 }
 
@@ -51,7 +51,7 @@ impl Draw {
         EARLY.contains(&kind).then(|| Event { early: true, ..self.event(Some(kind)) })
     }
 
-    /// An event that stops untorn, or lets it fall behind.
+    /// Returns an event that stops untorn or makes it lag.
     pub fn hold(&mut self) -> Event {
         self.one_of(operations::HOLDS)
     }
@@ -86,7 +86,7 @@ impl Draw {
         if self.rng.random_bool(0.7) { On::One(self.source()) } else { On::All }
     }
 
-    /// Either too short for untorn to look at the publication, or long enough.
+    /// Returns a wait that is either too short for untorn to check the publication, or long enough.
     fn pause(&mut self) -> Action {
         Action::Wait(self.pick(&[100, 3_000]))
     }
@@ -95,12 +95,12 @@ impl Draw {
         self.setup.publication == Publication::Listed
     }
 
-    /// What follows a `CREATE TABLE` at a source, so that the table is published.
+    /// Returns the SQL that must follow a `CREATE TABLE` on a source for the table to be published.
     fn publish(&self, table: &str) -> String {
         if self.lists_tables() { format!("; ALTER PUBLICATION untorn ADD TABLE {table}") } else { String::new() }
     }
 
-    /// Creates a table at a PostgreSQL replica, with the rights that untorn needs.
+    /// Creates a table on a PostgreSQL replica, with the privileges that untorn needs.
     fn create_at_replica(&self, table: &str, sql: &str) -> Action {
         Action::AtReplica(match self.setup.replica {
             Replica::PostgresCreating => format!("{sql}; ALTER TABLE {table} OWNER TO untorn"),
@@ -108,7 +108,7 @@ impl Draw {
         })
     }
 
-    /// A migration of all sources: at once, or of one now and of the others later.
+    /// Migrates all sources: either at once, or one now and the others later.
     fn roll_out(&mut self, table: &str, sql: String) -> Event {
         if self.coin() {
             return event(table, [Action::Migrate(On::All, sql)], []);
@@ -117,13 +117,13 @@ impl Draw {
         event(table, [Action::Migrate(On::One(first), sql.clone())], [Action::Migrate(On::AllBut(first), sql)])
     }
 
-    /// A change, a write to the table under its name meanwhile, and the way back: in one transaction, or with time between.
-    fn away_and_back(&mut self, subject: &str, away: String, meanwhile: &str, back: String) -> Event {
+    /// Makes a change, writes to the table under its temporary name, and reverts the change: either in one transaction, or with time in between.
+    fn change_and_revert(&mut self, subject: &str, change: String, meanwhile: &str, revert: String) -> Event {
         let on = self.one_or_all();
         if self.coin() {
-            return event(subject, [Action::Migrate(on, format!("{away}; {}; {back}", writing(meanwhile)))], []);
+            return event(subject, [Action::Migrate(on, format!("{change}; {}; {revert}", write_sql(meanwhile)))], []);
         }
-        event(subject, [Action::Migrate(on, away), write(on, meanwhile), self.pause()], [Action::Migrate(on, back)])
+        event(subject, [Action::Migrate(on, change), write(on, meanwhile), self.pause()], [Action::Migrate(on, revert)])
     }
 }
 
@@ -132,10 +132,10 @@ fn event(subject: &str, now: impl Into<Vec<Action>>, later: impl Into<Vec<Action
 }
 
 /// A statement that updates, deletes and inserts rows.
-fn writing(table: &str) -> String {
+fn write_sql(table: &str) -> String {
     format!("SELECT lab.write('{table}')")
 }
 
 fn write(on: On, table: &str) -> Action {
-    Action::Write(on, writing(table))
+    Action::Write(on, write_sql(table))
 }

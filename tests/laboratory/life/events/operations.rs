@@ -1,4 +1,4 @@
-//! What happens to servers and to untorn, and what operators ask of it.
+//! Events that affect servers or untorn itself, and operators' commands.
 
 use super::super::schedule::Action::{self, Migrate, Restore, Resume, TakeImage, Wait, Write};
 use super::super::schedule::{Event, On, Replica};
@@ -29,7 +29,7 @@ fn behind(draw: &mut Draw) -> Event {
     event(UNTORN, [if locks { Action::LockReplica } else { Action::Freeze }], [Resume])
 }
 
-/// A source goes back to an image of its disk, which has the slot.
+/// Restores a source from an image of its disk, which includes the slot.
 fn restore(draw: &mut Draw) -> Event {
     let (source, table) = (draw.source(), draw.table());
     let on = On::One(source);
@@ -45,7 +45,7 @@ fn restore(draw: &mut Draw) -> Event {
     later.extend(promoted_after.then_some(Action::Promote(source)));
     later.push(write(on, "ledger"));
     if draw.coin() {
-        // The WAL passes untorn's position.
+        // Advance the WAL past untorn's position.
         later.extend([Write(on, "SELECT pg_switch_wal()".to_owned()), write(on, "ledger")]);
     }
     later.extend(unseen.then_some(Resume));
@@ -73,11 +73,11 @@ fn open_transfer(draw: &mut Draw) -> Event {
 fn recopy(draw: &mut Draw) -> Event {
     let table = format!("--table public.{}", if draw.coin() { draw.table() } else { "accounts" });
     let server = format!("--server {}", draw.pick(&["a", "b"]));
-    let what = draw.pick(&[table.as_str(), &server, &format!("{table} {server}")]).to_owned();
-    event("", [Action::Command(format!("recopy {what}"))], [])
+    let args = draw.pick(&[table.as_str(), &server, &format!("{table} {server}")]).to_owned();
+    event("", [Action::Command(format!("recopy {args}"))], [])
 }
 
-/// After a checkpoint, so that untorn has no reason to refuse the copy.
+/// Repairs a table. A checkpoint comes first, so that untorn has no reason to refuse the recopy.
 fn repair(draw: &mut Draw) -> Event {
     let table = draw.table();
     event(table, [Action::Checkpoint, Action::Repair(table.to_owned())], [])

@@ -3,7 +3,7 @@
 use super::super::schedule::Action::{Migrate, Wait, Write};
 use super::super::schedule::{Event, On};
 use super::super::schema::COLUMNS;
-use super::{Draw, Kind, event, write, writing};
+use super::{Draw, Kind, event, write, write_sql};
 
 pub const KINDS: &[Kind] = &[
     ("new-table", new_table),
@@ -30,7 +30,7 @@ fn empty_table(draw: &mut Draw) -> Event {
     create(draw, On::All, &draw.name("empty"), COLUMNS)
 }
 
-/// Half of the administrators think of the replica.
+/// Creates a table on the sources, and in half of the cases also on the replica.
 fn create(draw: &mut Draw, on: On, table: &str, columns: &str) -> Event {
     let sql = format!("CREATE TABLE {table} ({columns})");
     let mut now = Vec::from_iter(draw.coin().then(|| draw.create_at_replica(table, &sql)));
@@ -38,10 +38,10 @@ fn create(draw: &mut Draw, on: On, table: &str, columns: &str) -> Event {
     event(table, now, [])
 }
 
-/// A new table is made again with another key.
+/// Creates a table, then drops it and creates it again with another key.
 fn table_twice(draw: &mut Draw) -> Event {
     let (table, on) = (draw.name("draft"), draw.one_or_all());
-    let filled = format!("{}; {}", draw.publish(&table), writing(&table));
+    let filled = format!("{}; {}", draw.publish(&table), write_sql(&table));
     let first = format!("CREATE TABLE {table} ({COLUMNS}){filled}");
     let columns = "id bigint, tenant int, n int, PRIMARY KEY (id, tenant)";
     let second = format!("DROP TABLE {table}; CREATE TABLE {table} ({columns}){filled}");
@@ -52,7 +52,7 @@ fn table_twice(draw: &mut Draw) -> Event {
     )
 }
 
-/// The source does not send a generated column, so an update does not say which row it means.
+/// The source does not send a generated column, so an update does not identify its row.
 fn generated_key(draw: &mut Draw) -> Event {
     let (table, on) = (draw.name("paths"), draw.one_or_all());
     let columns = "id bigint, level int GENERATED ALWAYS AS (id % 3) STORED, n int, PRIMARY KEY (level, id)";
@@ -105,7 +105,7 @@ fn new_partition(draw: &mut Draw) -> Event {
     event
 }
 
-/// Nobody thinks of a publication that lists its tables.
+/// Replaces a table with a copy, and forgets to update a publication that lists its tables.
 fn swap(draw: &mut Draw) -> Event {
     let (table, shadow, on) = (draw.table(), draw.name("shadow"), draw.one_or_all());
     let sql = format!(
@@ -115,10 +115,10 @@ fn swap(draw: &mut Draw) -> Event {
     event(table, [Migrate(on, sql), write(on, table)], [])
 }
 
-/// Only `totals` is made again: no migration alters it, so it comes back as the other sources have it.
+/// Drops and recreates `totals`. No migration alters that table, so it still matches the other sources.
 fn recreate(draw: &mut Draw) -> Event {
     let on = draw.one_or_all();
-    let create = format!("CREATE TABLE totals ({COLUMNS}){}; {}", draw.publish("totals"), writing("totals"));
+    let create = format!("CREATE TABLE totals ({COLUMNS}){}; {}", draw.publish("totals"), write_sql("totals"));
     let gap = draw.pick(&[0, 6_000]);
     event("totals", [Migrate(on, "DROP TABLE IF EXISTS totals".to_owned()), Wait(gap)], [Migrate(on, create)])
 }

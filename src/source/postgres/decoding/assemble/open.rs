@@ -1,4 +1,4 @@
-//! What others may ask and say of the transaction whose changes are being sent.
+//! Lets other modules inspect and annotate the transaction whose changes are being sent.
 
 use super::{Change, TransactionAssembler};
 use crate::record::SourceTransactionId;
@@ -6,25 +6,25 @@ use crate::source::postgres::decoding::transaction::OpenTransaction;
 use crate::source::postgres::decoding::tuple::UnreadableChange;
 
 impl TransactionAssembler {
-    /// Its number on the server.
+    /// Returns the transaction's XID.
     #[must_use]
     pub fn open_xid(&self) -> Option<u32> {
         self.block.or(self.current.as_ref().map(OpenTransaction::xid))
     }
 
-    /// Its ordinary COMMIT is a branch of this gid's transaction, and comes after all PREPAREs of that.
+    /// Makes the transaction's ordinary COMMIT a branch of this gid's transaction. That COMMIT follows all PREPAREs of the other branches.
     pub fn join(&mut self, gid: &str) {
         let id = SourceTransactionId::first(self.gids.transaction(gid).as_bytes());
-        if let Some(open) = self.being_sent() {
+        if let Some(open) = self.active_transaction() {
             open.branch_of = Some(id);
         }
     }
 
-    /// It has a change of this relation that cannot be told.
+    /// Records that the transaction has an unreplicable change of this relation.
     ///
     /// # Errors
-    /// As [`TransactionAssembler::message`].
-    pub fn leave_out_of(&mut self, relation: u32, change: Change, cause: UnreadableChange) -> Result<(), String> {
-        self.shape(relation)?.map_or(Ok(()), |shape| self.leave_out(change.sub_xid, &shape, cause))
+    /// Same as [`TransactionAssembler::message`].
+    pub fn leave_out_change(&mut self, relation: u32, change: Change, cause: UnreadableChange) -> Result<(), String> {
+        self.layout(relation)?.map_or(Ok(()), |layout| self.leave_out(change.sub_xid, &layout, cause))
     }
 }

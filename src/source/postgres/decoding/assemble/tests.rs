@@ -8,7 +8,7 @@ use proptest::prelude::*;
 const ACCOUNTS: u32 = 1;
 const EVENTS: u32 = 2;
 
-fn shape(table: u32, version: u32) -> Arc<Shape> {
+fn layout(table: u32, version: u32) -> Arc<TableLayout> {
     let columns = ["id", "body"].map(|name| Column {
         name: name.into(),
         type_name: "text".into(),
@@ -16,17 +16,17 @@ fn shape(table: u32, version: u32) -> Arc<Shape> {
     });
     let name = if table == ACCOUNTS { "public.accounts" } else { "public.events" }.to_owned();
     let schema = TableSchema { table: TableId(table), name, version, columns: columns.into() };
-    Arc::new(Shape { schema, identity: ReplicaIdentity::Key, unreadable: None })
+    Arc::new(TableLayout { schema, identity: ReplicaIdentity::Key, unreadable: None })
 }
 
-/// An assembler and the text of what it handed over.
-struct Bench {
+/// An assembler, and a record of what it emitted.
+struct Harness {
     assembler: TransactionAssembler,
     chunks: Vec<StagedChunk>,
     upto: OpId,
 }
 
-impl Bench {
+impl Harness {
     fn new() -> Self {
         Self::resume(&Resume { stream: SourceTabletId(3), after: OpId::end_of_term(100), ..Resume::default() })
     }
@@ -34,8 +34,8 @@ impl Bench {
     fn resume(resume: &Resume) -> Self {
         let gids = GidPattern::parse("^(?<txn>[^@]+)@.*$").unwrap();
         let mut assembler = TransactionAssembler::new("a", gids, 9, resume);
-        assembler.relation(ACCOUNTS, shape(ACCOUNTS, 1));
-        assembler.relation(EVENTS, shape(EVENTS, 1));
+        assembler.relation(ACCOUNTS, layout(ACCOUNTS, 1));
+        assembler.relation(EVENTS, layout(EVENTS, 1));
         Self { assembler, chunks: Vec::new(), upto: resume.after }
     }
 
@@ -50,9 +50,9 @@ impl Bench {
         self.assembler.message(Change::default(), HybridTime::MIN, message).unwrap_err()
     }
 
-    /// What was handed over, a line a record: `position transaction what`.
-    fn told(&mut self) -> Vec<String> {
-        let mut told = Vec::new();
+    /// Drains the emitted events as text, one line per record: `position transaction what`.
+    fn output(&mut self) -> Vec<String> {
+        let mut output = Vec::new();
         while let Some(event) = self.assembler.poll(true) {
             let batch = match event {
                 StreamEvent::Notice(notice) => panic!("{notice:?}"),
@@ -60,11 +60,11 @@ impl Bench {
                 StreamEvent::Dropped(dropped) => {
                     assert_eq!(dropped.connection, 9);
                     let sub_xid = dropped.sub_xid.map(|sub_xid| format!("/{sub_xid}")).unwrap_or_default();
-                    told.push(format!("drop {}{sub_xid}", dropped.xid));
+                    output.push(format!("drop {}{sub_xid}", dropped.xid));
                     continue;
                 }
                 StreamEvent::Chunk(chunk) => {
-                    told.push(format!("chunk {}/{} of {}", chunk.xid, chunk.sub_xid, chunk.writes.len()));
+                    output.push(format!("chunk {}/{} of {}", chunk.xid, chunk.sub_xid, chunk.writes.len()));
                     self.chunks.push(chunk);
                     continue;
                 }
@@ -74,25 +74,25 @@ impl Bench {
             for origin in &batch.adopted {
                 let (connection, xid, records) = (origin.connection, origin.xid, origin.records);
                 assert_eq!(connection, 9);
-                told.push(format!("{} adopts {records} of {xid} without {:?}", origin.opened, origin.rolled_back));
+                output.push(format!("{} adopts {records} of {xid} without {:?}", origin.opened, origin.rolled_back));
             }
             let schemas = |record: &Record| matches!(record, Record::Schema(_));
             for (at, record) in batch.records.into_iter().filter(|(_, record)| !schemas(record)) {
                 assert!(at > last && at <= batch.upto, "{at} follows {last}");
                 last = at;
-                told.push(format!("{at} {}", tell(&record)));
+                output.push(format!("{at} {}", describe(&record)));
             }
             if batch.head > OpId::ZERO {
                 assert!(batch.head >= batch.upto);
-                told.push(format!("head {}", batch.head.term));
+                output.push(format!("head {}", batch.head.term));
             }
             self.upto = batch.upto;
         }
-        told
+        output
     }
 }
 
-fn tell(record: &Record) -> String {
+fn describe(record: &Record) -> String {
     match record {
         Record::Write { transaction, write } => {
             let op = match &write.op {
@@ -167,13 +167,13 @@ fn prepared(end: u64, gid: &str, id: &str) -> [Message; 3] {
     [begin_prepare(end, gid), insert(id), prepare(end, gid)]
 }
 
-fn block(bench: &mut Bench, xid: u32, changes: &[(u32, &str)]) {
-    bench.send([Message::StreamStart { xid, first_segment: true }]);
+fn block(harness: &mut Harness, xid: u32, changes: &[(u32, &str)]) {
+    harness.send([Message::StreamStart { xid, first_segment: true }]);
     for (sub_xid, id) in changes {
         let change = Change { sub_xid: *sub_xid, ..Change::default() };
-        bench.assembler.message(change, HybridTime::MIN, insert(id)).unwrap();
+        harness.assembler.message(change, HybridTime::MIN, insert(id)).unwrap();
     }
-    bench.send([Message::StreamStop]);
+    harness.send([Message::StreamStop]);
 }
 
 fn stream_commit(xid: u32, end_lsn: u64) -> Message {
@@ -186,25 +186,25 @@ fn stream_abort(xid: u32, subtransaction_xid: u32) -> Message {
 
 #[test]
 fn an_ordinary_transaction_takes_the_end_position_of_its_commit() {
-    let mut bench = Bench::new();
-    bench.send([begin(7, 190), insert("1"), insert("2"), commit(200)]);
+    let mut harness = Harness::new();
+    harness.send([begin(7, 190), insert("1"), insert("2"), commit(200)]);
     let expected = ["200.1 a:7 put v1 t1(1)", "200.2 a:7 put v1 t1(2)", "200.3 a:7 applying 2", "200.4 a:7 commit"];
-    assert_eq!(bench.told(), expected);
-    assert_eq!(bench.upto, OpId::end_of_term(200));
+    assert_eq!(harness.output(), expected);
+    assert_eq!(harness.upto, OpId::end_of_term(200));
 }
 
 #[test]
-fn a_transaction_without_changes_moves_the_position_and_says_nothing() {
-    let mut bench = Bench::new();
-    assert_eq!(bench.send([begin(7, 190), commit(200)]).told(), [""; 0]);
-    assert_eq!(bench.upto, OpId::end_of_term(200));
+fn an_empty_transaction_only_advances_the_position() {
+    let mut harness = Harness::new();
+    assert_eq!(harness.send([begin(7, 190), commit(200)]).output(), [""; 0]);
+    assert_eq!(harness.upto, OpId::end_of_term(200));
 }
 
 #[test]
 fn branches_open_and_end_one_by_one() {
-    let mut bench = Bench::new();
-    bench.send(prepared(200, "x", "1")).send(prepared(210, "y", "2"));
-    bench.send([commit_prepared(220, "y"), rollback_prepared(230, "x")]);
+    let mut harness = Harness::new();
+    harness.send(prepared(200, "x", "1")).send(prepared(210, "y", "2"));
+    harness.send([commit_prepared(220, "y"), rollback_prepared(230, "x")]);
     let expected = [
         "200.1 x put v1 t1(1)",
         "200.2 x prepared applying 1",
@@ -213,25 +213,25 @@ fn branches_open_and_end_one_by_one() {
         "220.1 y commit s3@210.1",
         "230.1 x aborted s3@200.1",
     ];
-    assert_eq!(bench.told(), expected);
+    assert_eq!(harness.output(), expected);
 }
 
 #[test]
 fn a_gid_used_again_opens_another_branch() {
-    let mut bench = Bench::new();
-    bench.send(prepared(200, "g", "1")).send([rollback_prepared(210, "g")]);
-    bench.send(prepared(220, "g", "1")).send([commit_prepared(230, "g")]);
-    let told = bench.told();
-    assert_eq!(told[2], "210.1 g aborted s3@200.1");
-    assert_eq!(told[5], "230.1 g commit s3@220.1");
+    let mut harness = Harness::new();
+    harness.send(prepared(200, "g", "1")).send([rollback_prepared(210, "g")]);
+    harness.send(prepared(220, "g", "1")).send([commit_prepared(230, "g")]);
+    let output = harness.output();
+    assert_eq!(output[2], "210.1 g aborted s3@200.1");
+    assert_eq!(output[5], "230.1 g commit s3@220.1");
 }
 
 #[test]
 fn a_branch_is_found_by_its_full_gid_also_after_a_restart() {
-    let mut bench = Bench::new();
-    bench.send(prepared(200, "pay@a", "1")).send(prepared(210, "pay@b", "2"));
-    let told = bench.told();
-    assert_eq!(told[1], "200.2 pay prepared applying 1 as pay@a");
+    let mut harness = Harness::new();
+    harness.send(prepared(200, "pay@a", "1")).send(prepared(210, "pay@b", "2"));
+    let output = harness.output();
+    assert_eq!(output[1], "200.2 pay prepared applying 1 as pay@a");
     let transaction = SourceTransactionId::first(b"pay");
     let open = |label: &str, term| OpenBranch {
         transaction: transaction.clone(),
@@ -242,23 +242,23 @@ fn a_branch_is_found_by_its_full_gid_also_after_a_restart() {
     };
     let open_branches = vec![open("pay@a", 200), open("pay@b", 210)];
     let after = OpId::end_of_term(210);
-    let mut bench = Bench::resume(&Resume { stream: SourceTabletId(3), after, open_branches, ..Resume::default() });
-    bench.send([commit_prepared(220, "pay@b"), rollback_prepared(230, "pay@a")]);
-    assert_eq!(bench.told(), ["220.1 pay commit s3@210.1", "230.1 pay aborted s3@200.1"]);
+    let mut harness = Harness::resume(&Resume { stream: SourceTabletId(3), after, open_branches, ..Resume::default() });
+    harness.send([commit_prepared(220, "pay@b"), rollback_prepared(230, "pay@a")]);
+    assert_eq!(harness.output(), ["220.1 pay commit s3@210.1", "230.1 pay aborted s3@200.1"]);
 }
 
 #[test]
-fn a_prepare_that_comes_late_takes_the_place_of_its_commit() {
-    let mut bench = Bench::new();
-    bench.send([begin(7, 190), insert("1"), commit(200)]).send(prepared(90, "late", "2"));
-    assert_eq!(bench.told().len(), 3, "the PREPARE is kept");
-    bench.send([commit_prepared(210, "late")]);
+fn a_late_prepare_takes_the_position_of_its_commit() {
+    let mut harness = Harness::new();
+    harness.send([begin(7, 190), insert("1"), commit(200)]).send(prepared(90, "late", "2"));
+    assert_eq!(harness.output().len(), 3, "the PREPARE is kept");
+    harness.send([commit_prepared(210, "late")]);
     let expected = ["210.1 late put v1 t1(2)", "210.2 late prepared applying 1", "210.3 late commit s3@210.1"];
-    assert_eq!(bench.told(), expected);
+    assert_eq!(harness.output(), expected);
 }
 
 #[test]
-fn what_was_taken_before_is_dropped_when_it_is_sent_again() {
+fn resent_transactions_are_dropped() {
     let open = OpenBranch {
         transaction: SourceTransactionId::first(b"open"),
         label: None,
@@ -268,29 +268,29 @@ fn what_was_taken_before_is_dropped_when_it_is_sent_again() {
     };
     let after = OpId::end_of_term(100);
     let resume = Resume { stream: SourceTabletId(3), after, open_branches: vec![open], ..Resume::default() };
-    let mut bench = Bench::resume(&resume);
-    bench.send([begin(7, 70), insert("1"), commit(80)]);
-    bench.send(prepared(85, "ended", "2")).send(prepared(90, "open", "3")).send([commit_prepared(95, "ended")]);
-    assert_eq!(bench.told(), [""; 0]);
-    bench.send([commit_prepared(110, "open")]);
-    assert_eq!(bench.told(), ["110.1 open commit s3@90.1"]);
+    let mut harness = Harness::resume(&resume);
+    harness.send([begin(7, 70), insert("1"), commit(80)]);
+    harness.send(prepared(85, "ended", "2")).send(prepared(90, "open", "3")).send([commit_prepared(95, "ended")]);
+    assert_eq!(harness.output(), [""; 0]);
+    harness.send([commit_prepared(110, "open")]);
+    assert_eq!(harness.output(), ["110.1 open commit s3@90.1"]);
 }
 
 #[test]
-fn an_end_that_no_branch_fits_ends_nothing() {
-    let mut bench = Bench::new();
-    bench.send([commit_prepared(200, "locks"), rollback_prepared(210, "early")]);
-    assert_eq!(bench.told(), [""; 0]);
-    assert_eq!(bench.upto, OpId::end_of_term(210));
+fn an_end_without_a_matching_branch_is_ignored() {
+    let mut harness = Harness::new();
+    harness.send([commit_prepared(200, "locks"), rollback_prepared(210, "early")]);
+    assert_eq!(harness.output(), [""; 0]);
+    assert_eq!(harness.upto, OpId::end_of_term(210));
 }
 
 #[test]
 fn a_streamed_transaction_is_staged_and_adopted_at_its_end() {
-    let mut bench = Bench::new();
-    block(&mut bench, 7, &[(7, "1"), (8, "2"), (7, "3")]);
-    bench.send([begin(9, 190), insert("4"), commit(200)]);
-    block(&mut bench, 7, &[(10, "5"), (8, "6")]);
-    bench.send([stream_abort(7, 8), stream_commit(7, 210)]);
+    let mut harness = Harness::new();
+    block(&mut harness, 7, &[(7, "1"), (8, "2"), (7, "3")]);
+    harness.send([begin(9, 190), insert("4"), commit(200)]);
+    block(&mut harness, 7, &[(10, "5"), (8, "6")]);
+    harness.send([stream_abort(7, 8), stream_commit(7, 210)]);
     let expected = [
         "chunk 7/7 of 1",
         "chunk 7/8 of 1",
@@ -305,8 +305,8 @@ fn a_streamed_transaction_is_staged_and_adopted_at_its_end() {
         "210.6 a:7 applying 3",
         "210.7 a:7 commit",
     ];
-    assert_eq!(bench.told(), expected);
-    let order: Vec<u64> = bench.chunks.iter().flat_map(|chunk| &chunk.writes).map(|write| write.at.index).collect();
+    assert_eq!(harness.output(), expected);
+    let order: Vec<u64> = harness.chunks.iter().flat_map(|chunk| &chunk.writes).map(|write| write.at.index).collect();
     assert_eq!(order, [1, 2, 3, 4, 5], "a later write of a key wins, whichever sub-transaction made it");
 }
 
@@ -322,10 +322,10 @@ fn moved(from: &str, to: &str) -> Message {
 }
 
 #[test]
-fn a_row_that_is_filled_from_another_key_stands_at_the_head_of_a_chunk() {
-    let mut bench = Bench::new();
-    bench.send([begin(6, 140), insert("0"), commit(150)]);
-    bench.send([begin(7, 190), insert("1"), moved("1", "2"), insert("3"), moved("2", "4"), commit(200)]);
+fn a_row_that_is_filled_from_another_key_starts_a_chunk() {
+    let mut harness = Harness::new();
+    harness.send([begin(6, 140), insert("0"), commit(150)]);
+    harness.send([begin(7, 190), insert("1"), moved("1", "2"), insert("3"), moved("2", "4"), commit(200)]);
     let expected = [
         "150.1 a:6 put v1 t1(0)",
         "150.2 a:6 applying 1",
@@ -337,33 +337,33 @@ fn a_row_that_is_filled_from_another_key_stands_at_the_head_of_a_chunk() {
         "200.7 a:7 applying 6",
         "200.8 a:7 commit",
     ];
-    assert_eq!(bench.told(), expected);
-    let heads: Vec<bool> = bench.chunks.iter().map(StagedChunk::begins_with_fill).collect();
+    assert_eq!(harness.output(), expected);
+    let heads: Vec<bool> = harness.chunks.iter().map(StagedChunk::begins_with_fill).collect();
     assert_eq!(heads, [false, true, true]);
 }
 
-/// Chunks may be carried out one after the other, and a replica may take both keys for one, or keep another column unique.
+/// Chunks may be applied one at a time, and a replica may treat both keys as equal, or have another unique column.
 #[test]
 fn a_row_s_old_key_and_its_new_one_stay_in_one_chunk() {
-    let mut bench = Bench::new();
+    let mut harness = Harness::new();
     let mut long = moved("1", "3");
     if let Message::Update { new_tuple, .. } = &mut long {
         new_tuple.columns[1] = ColumnData::text(vec![b'x'; CHUNK_BYTES]);
     }
-    bench.send([begin(7, 190), insert("1"), long, insert("2"), commit(200)]);
-    assert_eq!(bench.told()[..2], ["chunk 7/7 of 3", "chunk 7/7 of 1"]);
+    harness.send([begin(7, 190), insert("1"), long, insert("2"), commit(200)]);
+    assert_eq!(harness.output()[..2], ["chunk 7/7 of 3", "chunk 7/7 of 1"]);
 }
 
 #[test]
 fn a_row_is_not_filled_from_what_was_rolled_back_before_it() {
-    let mut bench = Bench::new();
-    block(&mut bench, 7, &[(7, "1"), (8, "2")]);
-    bench.send([stream_abort(7, 8), Message::StreamStart { xid: 7, first_segment: false }]);
+    let mut harness = Harness::new();
+    block(&mut harness, 7, &[(7, "1"), (8, "2")]);
+    harness.send([stream_abort(7, 8), Message::StreamStart { xid: 7, first_segment: false }]);
     let change = Change { sub_xid: 9, ..Change::default() };
-    bench.assembler.message(change, HybridTime::MIN, moved("1", "2")).unwrap();
-    bench.send([Message::StreamStop]);
-    assert_eq!(bench.told(), ["chunk 7/7 of 1", "chunk 7/8 of 1", "drop 7/8", "chunk 7/9 of 2"]);
-    assert_eq!(bench.chunks[2].rolled_back, [8]);
+    harness.assembler.message(change, HybridTime::MIN, moved("1", "2")).unwrap();
+    harness.send([Message::StreamStop]);
+    assert_eq!(harness.output(), ["chunk 7/7 of 1", "chunk 7/8 of 1", "drop 7/8", "chunk 7/9 of 2"]);
+    assert_eq!(harness.chunks[2].rolled_back, [8]);
 }
 
 fn stream_prepare(xid: u32, end_lsn: u64, gid: &str) -> Message {
@@ -372,141 +372,141 @@ fn stream_prepare(xid: u32, end_lsn: u64, gid: &str) -> Message {
 
 #[test]
 fn a_streamed_transaction_that_is_prepared_becomes_a_branch() {
-    let mut bench = Bench::new();
-    block(&mut bench, 7, &[(7, "1")]);
-    bench.send([stream_prepare(7, 200, "large"), commit_prepared(210, "large")]);
-    let told = bench.told();
+    let mut harness = Harness::new();
+    block(&mut harness, 7, &[(7, "1")]);
+    harness.send([stream_prepare(7, 200, "large"), commit_prepared(210, "large")]);
+    let output = harness.output();
     assert_eq!(
-        told[1..],
+        output[1..],
         ["200.1 adopts 1 of 7 without []", "200.2 large prepared applying 1", "210.1 large commit s3@200.1"]
     );
 }
 
 #[test]
-fn a_batch_adopts_nothing_behind_another_branch_of_the_same_transaction() {
-    let mut bench = Bench::new();
-    block(&mut bench, 7, &[(7, "1")]);
-    assert_eq!(bench.told(), ["chunk 7/7 of 1"]);
-    bench.send(prepared(200, "pay@a", "2")).send([stream_prepare(7, 210, "pay@b")]);
+fn a_batch_adopts_nothing_after_another_branch_of_the_same_transaction() {
+    let mut harness = Harness::new();
+    block(&mut harness, 7, &[(7, "1")]);
+    assert_eq!(harness.output(), ["chunk 7/7 of 1"]);
+    harness.send(prepared(200, "pay@a", "2")).send([stream_prepare(7, 210, "pay@b")]);
     let expected = [
         "200.1 pay put v1 t1(2)",
         "200.2 pay prepared applying 1 as pay@a",
         "210.1 adopts 1 of 7 without []",
         "210.2 pay prepared applying 1 as pay@b",
     ];
-    assert_eq!(bench.told(), expected);
+    assert_eq!(harness.output(), expected);
 }
 
 #[test]
 fn a_streamed_transaction_that_is_rolled_back_leaves_nothing() {
-    let mut bench = Bench::new();
-    block(&mut bench, 7, &[(7, "1"), (8, "2")]);
-    bench.send([stream_abort(7, 8), stream_abort(7, 7), stream_abort(70, 71)]);
-    assert_eq!(bench.told(), ["chunk 7/7 of 1", "chunk 7/8 of 1", "drop 7/8", "drop 7"]);
-    assert!(bench.fails(stream_commit(7, 210)).contains("never began"));
+    let mut harness = Harness::new();
+    block(&mut harness, 7, &[(7, "1"), (8, "2")]);
+    harness.send([stream_abort(7, 8), stream_abort(7, 7), stream_abort(70, 71)]);
+    assert_eq!(harness.output(), ["chunk 7/7 of 1", "chunk 7/8 of 1", "drop 7/8", "drop 7"]);
+    assert!(harness.fails(stream_commit(7, 210)).contains("never began"));
 }
 
 #[test]
-fn chunks_of_what_was_taken_before_are_dropped_at_its_end() {
-    let mut bench = Bench::new();
-    block(&mut bench, 7, &[(7, "1")]);
-    bench.send([stream_commit(7, 90)]);
-    assert_eq!(bench.told(), ["chunk 7/7 of 1", "drop 7"]);
+fn chunks_of_a_resent_transaction_are_dropped_at_its_end() {
+    let mut harness = Harness::new();
+    block(&mut harness, 7, &[(7, "1")]);
+    harness.send([stream_commit(7, 90)]);
+    assert_eq!(harness.output(), ["chunk 7/7 of 1", "drop 7"]);
 }
 
 #[test]
-fn a_large_transaction_that_is_sent_whole_is_staged_too() {
-    let mut bench = Bench::new();
+fn a_large_non_streamed_transaction_is_staged_too() {
+    let mut harness = Harness::new();
     let long = |id: &str| {
         let body = ColumnData::text(vec![b'x'; CHUNK_BYTES / 2]);
         let tuple = TupleData::new(vec![ColumnData::text(id.as_bytes().to_vec()), body]);
         Message::Insert { relation_id: ACCOUNTS, tuple }
     };
-    bench.send([begin(7, 190), insert("1"), long("3"), long("4"), long("5"), long("6"), insert("2"), commit(200)]);
-    let told = bench.told();
-    assert_eq!(told[..2], ["chunk 7/7 of 3", "chunk 7/7 of 2"]);
+    harness.send([begin(7, 190), insert("1"), long("3"), long("4"), long("5"), long("6"), insert("2"), commit(200)]);
+    let output = harness.output();
+    assert_eq!(output[..2], ["chunk 7/7 of 3", "chunk 7/7 of 2"]);
     assert_eq!(
-        told[2..],
+        output[2..],
         ["chunk 7/7 of 1", "200.1 adopts 6 of 7 without []", "200.7 a:7 applying 6", "200.8 a:7 commit"]
     );
 }
 
 #[test]
 fn columns_that_a_transaction_changes_are_its_own_until_it_commits() {
-    let mut bench = Bench::new();
-    bench.send([Message::StreamStart { xid: 7, first_segment: true }]);
-    bench.assembler.relation(ACCOUNTS, shape(ACCOUNTS, 2));
-    bench.send([insert("1"), Message::StreamStop, begin(9, 190), insert("2"), commit(200), stream_commit(7, 210)]);
-    bench.send([begin(10, 215), insert("3"), commit(220)]);
-    let told = bench.told();
-    assert!(told.contains(&"200.1 a:9 put v1 t1(2)".into()), "{told:?}");
-    assert!(told.contains(&"220.1 a:10 put v2 t1(3)".into()), "{told:?}");
+    let mut harness = Harness::new();
+    harness.send([Message::StreamStart { xid: 7, first_segment: true }]);
+    harness.assembler.relation(ACCOUNTS, layout(ACCOUNTS, 2));
+    harness.send([insert("1"), Message::StreamStop, begin(9, 190), insert("2"), commit(200), stream_commit(7, 210)]);
+    harness.send([begin(10, 215), insert("3"), commit(220)]);
+    let output = harness.output();
+    assert!(output.contains(&"200.1 a:9 put v1 t1(2)".into()), "{output:?}");
+    assert!(output.contains(&"220.1 a:10 put v2 t1(3)".into()), "{output:?}");
 }
 
 #[test]
-fn columns_that_were_told_later_stay_when_an_older_transaction_commits() {
-    let mut bench = Bench::new();
-    bench.send([Message::StreamStart { xid: 7, first_segment: true }]);
-    bench.assembler.relation(ACCOUNTS, shape(ACCOUNTS, 2));
-    bench.send([insert("1"), Message::StreamStop]);
-    bench.assembler.relation(ACCOUNTS, shape(ACCOUNTS, 3));
-    bench.send([begin(9, 190), insert("2"), commit(200), stream_commit(7, 210)]);
-    bench.send([begin(10, 215), insert("3"), commit(220)]);
-    let told = bench.told();
-    assert!(told.contains(&"220.1 a:10 put v3 t1(3)".into()), "{told:?}");
+fn a_newer_layout_survives_the_commit_of_an_older_transaction() {
+    let mut harness = Harness::new();
+    harness.send([Message::StreamStart { xid: 7, first_segment: true }]);
+    harness.assembler.relation(ACCOUNTS, layout(ACCOUNTS, 2));
+    harness.send([insert("1"), Message::StreamStop]);
+    harness.assembler.relation(ACCOUNTS, layout(ACCOUNTS, 3));
+    harness.send([begin(9, 190), insert("2"), commit(200), stream_commit(7, 210)]);
+    harness.send([begin(10, 215), insert("3"), commit(220)]);
+    let output = harness.output();
+    assert!(output.contains(&"220.1 a:10 put v3 t1(3)".into()), "{output:?}");
 }
 
 #[test]
-fn a_keepalive_is_a_record_in_its_place_and_only_grows() {
-    let mut bench = Bench::new();
-    bench.assembler.keepalive(50, HybridTime::MIN);
-    assert_eq!(bench.told(), [""; 0], "the stream is further");
-    bench.assembler.keepalive(120, HybridTime::MIN);
-    bench.assembler.keepalive(0, HybridTime::MIN);
-    bench.assembler.keepalive(110, HybridTime::MIN);
-    assert_eq!(bench.told(), ["head 120"]);
-    assert_eq!(bench.upto, OpId::end_of_term(100), "nothing to resume behind");
-    bench.send([begin(7, 190), insert("1")]);
-    bench.assembler.keepalive(180, HybridTime::MIN);
-    bench.send([commit(200)]);
-    assert!(!bench.told().contains(&"head 180".into()), "the commit behind it says more");
+fn keepalive_positions_are_ordered_and_never_decrease() {
+    let mut harness = Harness::new();
+    harness.assembler.keepalive(50, HybridTime::MIN);
+    assert_eq!(harness.output(), [""; 0], "the stream is further");
+    harness.assembler.keepalive(120, HybridTime::MIN);
+    harness.assembler.keepalive(0, HybridTime::MIN);
+    harness.assembler.keepalive(110, HybridTime::MIN);
+    assert_eq!(harness.output(), ["head 120"]);
+    assert_eq!(harness.upto, OpId::end_of_term(100), "nothing to resume behind");
+    harness.send([begin(7, 190), insert("1")]);
+    harness.assembler.keepalive(180, HybridTime::MIN);
+    harness.send([commit(200)]);
+    assert!(!harness.output().contains(&"head 180".into()), "the commit behind it says more");
 }
 
 #[test]
 fn a_keepalive_moves_the_checkpoint_from_time_to_time_and_never_within_a_transaction() {
-    let mut bench = Bench::new();
+    let mut harness = Harness::new();
     let second = |seconds: u64| HybridTime::from_micros(seconds * 1_000_000);
-    bench.assembler.keepalive(120, second(100));
-    bench.assembler.keepalive(130, second(109));
-    bench.told();
-    assert_eq!(bench.upto, OpId::end_of_term(100));
-    bench.assembler.keepalive(140, second(110));
-    bench.told();
-    assert_eq!(bench.upto, OpId::end_of_term(140));
-    bench.assembler.keepalive(150, second(119));
-    bench.send([begin(7, 190), insert("1")]);
-    bench.assembler.keepalive(180, second(130));
-    bench.told();
-    assert_eq!(bench.upto, OpId::end_of_term(140));
-    bench.send([commit(200)]);
-    bench.assembler.keepalive(210, second(131));
-    bench.told();
-    assert_eq!(bench.upto, OpId::end_of_term(210));
+    harness.assembler.keepalive(120, second(100));
+    harness.assembler.keepalive(130, second(109));
+    harness.output();
+    assert_eq!(harness.upto, OpId::end_of_term(100));
+    harness.assembler.keepalive(140, second(110));
+    harness.output();
+    assert_eq!(harness.upto, OpId::end_of_term(140));
+    harness.assembler.keepalive(150, second(119));
+    harness.send([begin(7, 190), insert("1")]);
+    harness.assembler.keepalive(180, second(130));
+    harness.output();
+    assert_eq!(harness.upto, OpId::end_of_term(140));
+    harness.send([commit(200)]);
+    harness.assembler.keepalive(210, second(131));
+    harness.output();
+    assert_eq!(harness.upto, OpId::end_of_term(210));
 }
 
 #[test]
-fn truncate_is_one_write_a_table() {
-    let mut bench = Bench::new();
+fn truncate_is_one_write_per_table() {
+    let mut harness = Harness::new();
     let truncate = Message::Truncate { relation_ids: vec![ACCOUNTS, EVENTS], flags: 1 };
-    bench.send([begin(7, 190), truncate, commit(200)]);
-    assert_eq!(bench.told()[..2], ["200.1 a:7 truncate t1()", "200.2 a:7 truncate t2()"]);
+    harness.send([begin(7, 190), truncate, commit(200)]);
+    assert_eq!(harness.output()[..2], ["200.1 a:7 truncate t1()", "200.2 a:7 truncate t2()"]);
 }
 
 #[test]
 fn a_row_without_a_key_has_the_same_one_whenever_it_is_sent() {
     let keys = |connection: u64, streamed: bool| {
         let mut assembler = TransactionAssembler::new("a", GidPattern::default(), connection, &Resume::default());
-        assembler.relation(EVENTS, shape(EVENTS, 1));
+        assembler.relation(EVENTS, layout(EVENTS, 1));
         let mut send = |wal_at, message| {
             assembler.message(Change { wal_at, sub_xid: 7 }, HybridTime::MIN, message).unwrap();
         };
@@ -532,50 +532,50 @@ fn a_row_without_a_key_has_the_same_one_whenever_it_is_sent() {
         keys
     };
     let sent = keys(1, false);
-    let content = Key(Key::shared(&sent[0].0).to_vec().into());
-    assert_eq!(sent, [(10, 0), (10, 1), (20, 0)].map(|(place, nth)| content.at_place(place, nth)));
+    let content = Key(Key::routing_part(&sent[0].0).to_vec().into());
+    assert_eq!(sent, [(10, 0), (10, 1), (20, 0)].map(|(lsn, nth)| content.with_origin(lsn, nth)));
     assert_eq!(sent, keys(2, true));
 }
 
 #[test]
-fn damage_is_named() {
-    assert!(Bench::new().fails(commit(200)).contains("COMMIT without a transaction"));
-    assert!(Bench::new().fails(insert("1")).contains("outside a transaction"));
-    assert!(Bench::new().send([begin(7, 190)]).fails(begin(8, 191)).contains("inside another"));
+fn protocol_violations_are_reported() {
+    assert!(Harness::new().fails(commit(200)).contains("COMMIT without a transaction"));
+    assert!(Harness::new().fails(insert("1")).contains("outside a transaction"));
+    assert!(Harness::new().send([begin(7, 190)]).fails(begin(8, 191)).contains("inside another"));
     let block = Message::StreamStart { xid: 8, first_segment: true };
-    assert!(Bench::new().send([begin(7, 190)]).fails(block.clone()).contains("inside another"));
-    assert!(Bench::new().send([block.clone()]).fails(block).contains("inside another"));
+    assert!(Harness::new().send([begin(7, 190)]).fails(block.clone()).contains("inside another"));
+    assert!(Harness::new().send([block.clone()]).fails(block).contains("inside another"));
     let unknown = Message::Insert { relation_id: 77, tuple: tuple("1") };
-    assert!(Bench::new().send([begin(7, 190)]).fails(unknown).contains("relation 77"));
+    assert!(Harness::new().send([begin(7, 190)]).fails(unknown).contains("relation 77"));
 }
 
 #[test]
-fn what_cannot_be_told_is_asked_for_at_the_end_of_its_transaction() {
+fn unreplicable_changes_are_reported_at_the_end_of_their_transaction() {
     let narrow = || Message::Insert { relation_id: ACCOUNTS, tuple: TupleData::new(vec![]) };
-    let mut bench = Bench::new();
-    bench.send([begin(7, 190), insert("1"), narrow(), narrow()]);
-    let left_out = bench.assembler.left_out(&commit(200));
-    let [(UntoldChange { table, cause, is_of_row: false }, Some(end))] = &left_out[..] else { panic!("{left_out:?}") };
+    let mut harness = Harness::new();
+    harness.send([begin(7, 190), insert("1"), narrow(), narrow()]);
+    let left_out = harness.assembler.left_out(&commit(200));
+    let [(UnreplicableChange { table, cause, is_row_specific: false }, Some(end))] = &left_out[..] else { panic!("{left_out:?}") };
     assert_eq!((table.as_str(), *end), ("public.accounts", OpId::end_of_term(200)));
     assert!(cause.message.contains("public.accounts: 0 columns"), "{cause}");
-    // Nothing of what was taken before, or was rolled back.
-    assert_eq!(bench.assembler.left_out(&commit(100)), []);
-    let mut bench = Bench::new();
-    bench.send([Message::StreamStart { xid: 7, first_segment: true }]);
+    // Nothing is reported for a transaction that was already processed or was rolled back.
+    assert_eq!(harness.assembler.left_out(&commit(100)), []);
+    let mut harness = Harness::new();
+    harness.send([Message::StreamStart { xid: 7, first_segment: true }]);
     let change = Change { wal_at: 0, sub_xid: 8 };
-    bench.assembler.message(change, HybridTime::MIN, narrow()).unwrap();
-    bench.send([Message::StreamStop]);
-    assert_eq!(bench.assembler.left_out(&stream_commit(7, 200)).len(), 1);
-    bench.send([stream_abort(7, 8)]);
-    assert_eq!(bench.assembler.left_out(&stream_commit(7, 200)), []);
+    harness.assembler.message(change, HybridTime::MIN, narrow()).unwrap();
+    harness.send([Message::StreamStop]);
+    assert_eq!(harness.assembler.left_out(&stream_commit(7, 200)).len(), 1);
+    harness.send([stream_abort(7, 8)]);
+    assert_eq!(harness.assembler.left_out(&stream_commit(7, 200)), []);
 }
 
-/// What a server's history holds, in the order in which it is sent.
+/// A step of a server's history, in the order in which it is sent.
 #[derive(Clone, Debug)]
 enum Step {
     Ordinary,
     Prepare,
-    /// Ends the open branch of this number, counted around.
+    /// Ends the open branch with this index, modulo the number of open branches.
     End(usize, bool),
 }
 
@@ -613,19 +613,18 @@ fn history(steps: &[Step]) -> Vec<(u64, Vec<Message>)> {
 }
 
 proptest! {
-    /// Wherever a connection is cut, and from wherever at or below the checkpoint the server sends again, the records
-    /// are those of one connection that was never cut.
+    /// Wherever a connection is interrupted, and from whichever position at or before the checkpoint the server resends, the records equal those of an uninterrupted connection.
     #[test]
-    fn a_cut_connection_changes_nothing(steps in steps(), cut: usize, again: usize) {
+    fn an_interrupted_connection_changes_nothing(steps in steps(), cut: usize, again: usize) {
         let history = history(&steps);
         prop_assume!(!history.is_empty());
         let cut = cut % (history.len() + 1);
         let again = again % (cut + 1);
         let messages = |from: usize, to: usize| history[from..to].iter().flat_map(|(_, messages)| messages.clone());
-        let whole = Bench::new().send(messages(0, history.len())).told();
+        let uninterrupted = Harness::new().send(messages(0, history.len())).output();
 
-        let mut first = Bench::new();
-        let mut told = first.send(messages(0, cut)).told();
+        let mut first = Harness::new();
+        let mut told = first.send(messages(0, cut)).output();
         let open = first.assembler.branches.iter().map(|(gid, open)| OpenBranch {
             transaction: open.transaction.clone(),
             label: Some(gid.clone()),
@@ -635,8 +634,8 @@ proptest! {
         });
         let open_branches = open.collect();
         let resume = Resume { stream: SourceTabletId(3), after: first.upto, open_branches, ..Resume::default() };
-        let mut second = Bench::resume(&resume);
-        told.extend(second.send(messages(again, history.len())).told());
-        prop_assert_eq!(told, whole);
+        let mut second = Harness::resume(&resume);
+        told.extend(second.send(messages(again, history.len())).output());
+        prop_assert_eq!(told, uninterrupted);
     }
 }

@@ -1,0 +1,25 @@
+//! Counts marker errors and writes them to the daemon's log, with a rate limit.
+
+use crate::coordinator::MarkerError;
+use crate::limits::MARKER_ERRORS_LOGGED;
+use crate::metrics::{CAUSE, MARKER_FAULTS};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// For each kind of marker error: when its current minute started, and the count since then.
+#[derive(Default)]
+pub(super) struct MarkerErrorLog(BTreeMap<MarkerError, (Instant, u32)>);
+
+impl MarkerErrorLog {
+    pub(super) fn record(&mut self, fault: MarkerError, message: &str) {
+        ::metrics::counter!(MARKER_FAULTS, CAUSE => fault.to_string()).increment(1);
+        self.0.retain(|_, (started_at, _)| started_at.elapsed() < Duration::from_secs(60));
+        let (_, count) = self.0.entry(fault).or_insert_with(|| (Instant::now(), 0));
+        *count += 1;
+        // All ignored markers produce the same message.
+        if *count <= if fault == MarkerError::Ignored { 1 } else { MARKER_ERRORS_LOGGED } {
+            tracing::warn!(cause = %fault, "{message}");
+        }
+    }
+}

@@ -1,0 +1,165 @@
+//! The state that the leader's task shares with local transactions, and the commands that they send to it.
+
+use crate::applier::host::Clock;
+use crate::coordinator::{LocalSettings, State};
+use crate::local::{LockTable, LocalError, ClockReading, Reason, LocalLayout, Ticket, Writes};
+use crate::record::{Epoch, HybridTime, LocalColumn, LocalTransactionId, LogPosition, ReplicaTabletId, TableId};
+use parking_lot::{Mutex, MutexGuard, RwLock};
+use smallvec::SmallVec;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+/// The local tables by qualified name.
+pub(super) type LocalCatalog = Arc<BTreeMap<Arc<str>, Arc<LocalLayout>>>;
+
+pub(crate) type LocalReply<T> = oneshot::Sender<Result<T, LocalError>>;
+
+/// A command for the leader's task. The reply is sent once the log entries that it depends on are durable.
+pub(crate) enum LocalCommand {
+    Create {
+        name: String,
+        columns: Vec<LocalColumn>,
+        reply: LocalReply<Arc<LocalLayout>>,
+    },
+    Drop(Arc<LocalLayout>, LocalReply<()>),
+    Commit(Box<Commit>, LocalReply<HybridTime>),
+    /// Appends a horizon to the transaction log now.
+    Horizon(LocalReply<LogPosition>),
+    Outcome(LocalTransactionId, LocalReply<TransactionOutcome>),
+}
+
+/// A transaction whose provisional records are durable.
+pub(crate) struct Commit {
+    pub(crate) ticket: Ticket,
+    pub(crate) id: LocalTransactionId,
+    pub(crate) tables: SmallVec<[TableId; 4]>,
+    pub(crate) records: Vec<(ReplicaTabletId, u32)>,
+    /// The writes, for the lock table to cache. Empty for a large transaction.
+    pub(crate) writes: Writes,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum TransactionOutcome {
+    Open,
+    Committed(HybridTime),
+    Aborted,
+    TooLongAgo,
+}
+
+/// The state that the leader's task shares with local transactions.
+pub(crate) struct LocalShared {
+    pub(super) settings: LocalSettings,
+    lock_table: Mutex<LockTable>,
+    catalog: RwLock<LocalCatalog>,
+    clock: Clock,
+    started_at: Instant,
+    /// The suffix of every transaction ID, so that an ID from another log is not mistaken for one from this log.
+    log_hash: u32,
+    /// Bytes of uncommitted writes.
+    reserved: AtomicUsize,
+}
+
+impl LocalShared {
+    /// # Errors
+    /// A table has a type that this version does not know.
+    pub(crate) fn open(
+        settings: LocalSettings,
+        state: &State,
+        log_id: &str,
+        clock: &Clock,
+    ) -> Result<Self, LocalError> {
+        let lock_table = LockTable::new(settings.clone(), state, ClockReading { wall: clock.now(), ..ClockReading::default() });
+        let shared = Self {
+            settings,
+            lock_table: Mutex::new(lock_table),
+            catalog: RwLock::default(),
+            clock: clock.clone(),
+            started_at: Instant::now(),
+            log_hash: crc32fast::hash(log_id.as_bytes()),
+            reserved: AtomicUsize::new(0),
+        };
+        for table in state.local.tables.values() {
+            shared.add_table(&Arc::new(LocalLayout::of(table.clone())?));
+        }
+        Ok(shared)
+    }
+
+    pub(crate) fn now(&self) -> ClockReading {
+        ClockReading { wall: self.clock.now(), monotonic: self.started_at.elapsed() }
+    }
+
+    pub(crate) fn lock_table(&self) -> MutexGuard<'_, LockTable> {
+        self.lock_table.lock()
+    }
+
+    pub(super) fn catalog(&self) -> LocalCatalog {
+        Arc::clone(&self.catalog.read())
+    }
+
+    pub(crate) fn add_table(&self, layout: &Arc<LocalLayout>) {
+        Arc::make_mut(&mut self.catalog.write()).insert(layout.table.name.as_str().into(), Arc::clone(layout));
+    }
+
+    pub(crate) fn remove_table(&self, layout: &LocalLayout) {
+        Arc::make_mut(&mut self.catalog.write()).remove(layout.table.name.as_str());
+    }
+
+    pub(super) fn id_text(&self, id: LocalTransactionId) -> String {
+        format!("{}-{}-{:08x}", id.time, id.node.0, self.log_hash)
+    }
+
+    pub(super) fn parse_id(&self, text: &str) -> Result<LocalTransactionId, LocalError> {
+        let mut parts = text.splitn(3, '-');
+        let mut number = |radix| u64::from_str_radix(parts.next()?, radix).ok();
+        let (Some(time), Some(node), Some(log_hash)) = (number(10), number(10), number(16)) else {
+            return Err(
+                Reason::UnknownTransaction.error("this is no transaction's id; pass the one that Begin answered")
+            );
+        };
+        if log_hash != u64::from(self.log_hash) {
+            return Err(Reason::UnknownTransaction.error("another replica gave this transaction's id; ask that one"));
+        }
+        Ok(LocalTransactionId { time: HybridTime::from_u64(time), node: Epoch(node) })
+    }
+
+    pub(super) fn reserve(&self, bytes: usize) -> Result<Reservation<'_>, LocalError> {
+        let limit = self.settings.memory;
+        let result = self.reserved.fetch_update(Relaxed, Relaxed, |reserved| Some(reserved + bytes).filter(|held| *held <= limit));
+        result.map(|_| Reservation { shared: self, bytes }).map_err(|reserved| {
+            Reason::Exhausted.error(format!(
+                "these writes take {bytes} bytes beside the {reserved} of open transactions, and local.memory is {limit}: commit in \
+                 smaller parts, or raise that key"
+            ))
+        })
+    }
+
+    pub(super) fn release(&self, bytes: usize) {
+        self.reserved.fetch_sub(bytes, Relaxed);
+    }
+
+    pub(super) fn reserved_bytes(&self) -> usize {
+        self.reserved.load(Relaxed)
+    }
+}
+
+/// Memory reserved for one call's writes. It is released on drop.
+pub(super) struct Reservation<'a> {
+    shared: &'a LocalShared,
+    bytes: usize,
+}
+
+impl Reservation<'_> {
+    /// Transfers the reservation to the transaction, whose usage changed from `before` to `after`, and releases the rest.
+    pub(super) fn transfer(mut self, before: usize, after: usize) {
+        self.bytes = self.bytes + before - after;
+    }
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        self.shared.release(self.bytes);
+    }
+}

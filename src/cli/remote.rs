@@ -1,0 +1,259 @@
+//! The commands that call a running daemon: `status`, `top`, `explain`, `scan`, `skip`, `retry`, `trim`, `recopy` and `log-level`.
+
+use super::{
+    AdminArgs, CommandError, ExplainArgs, Format, LogLevelArgs, RecopyArgs, RowFormat, ScanArgs, SkipArgs, StatusArgs,
+    WaitArgs,
+};
+use crate::admin::Trimmed;
+use crate::admin::client::{AdminClient, ClientError};
+use crate::admin::local::LocalClient;
+use crate::admin::scan::{JsonRows, ScanAt, csv_row};
+use crate::admin::status::Status;
+use crate::admin::top::Top;
+use crate::proto::admin::SkipRequest;
+use std::io::{self, Write};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+impl From<ClientError> for CommandError {
+    fn from(error: ClientError) -> Self {
+        Self::Failed(error.to_string())
+    }
+}
+
+impl From<io::Error> for CommandError {
+    fn from(error: io::Error) -> Self {
+        Self::Failed(format!("standard output: {error}"))
+    }
+}
+
+impl From<serde_json::Error> for CommandError {
+    fn from(error: serde_json::Error) -> Self {
+        Self::Failed(format!("standard output: {error}"))
+    }
+}
+
+/// Prints the daemon's status.
+///
+/// # Errors
+/// The daemon does not respond, or `--wait` times out. Otherwise, a daemon that is not ready is not an error.
+pub async fn status(args: &WaitArgs, out: &mut (impl Write + Send)) -> Result<(), CommandError> {
+    let WaitArgs { status: args, wait, timeout } = args;
+    let address = args.admin.address()?;
+    let fetch_status = async || AdminClient::connect(address.clone()).await?.status().await;
+    let status = if *wait { until_running(fetch_status, *timeout).await? } else { fetch_status().await? };
+    match args.format {
+        Format::Text => write!(out, "{status}")?,
+        Format::Json => writeln!(out, "{}", serde_json::to_string(&status)?)?,
+    }
+    Ok(out.flush()?)
+}
+
+/// Polls until every stream is running and earlier commits are visible to readers. Prints what is missing whenever that changes. It also waits for a stopped stream, which resumes by itself once an operator has fixed its error.
+async fn until_running(
+    fetch_status: impl AsyncFn() -> Result<Status, ClientError>,
+    timeout: Option<Duration>,
+) -> Result<Status, CommandError> {
+    let (mut last_printed, started_at) = (String::new(), Instant::now());
+    let polling = async {
+        loop {
+            let missing = match fetch_status().await {
+                Ok(status) => match status.missing(started_at.elapsed()) {
+                    Some(missing) => missing,
+                    None => return status,
+                },
+                Err(error) => error.to_string(),
+            };
+            if missing != last_printed {
+                eprintln!("waiting: {missing}");
+                last_printed = missing;
+            }
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    };
+    let Some(timeout) = timeout else { return Ok(polling.await) };
+    let status = tokio::time::timeout(timeout, polling).await;
+    // The full text has already been printed.
+    let missing = last_printed.lines().next().unwrap_or("no answer");
+    status.map_err(|_| CommandError::Failed(format!("gave up after {timeout:?}: {missing}")))
+}
+
+/// Displays the daemon's status once a second, until the user quits or standard output is closed.
+///
+/// # Errors
+/// The daemon does not respond. Once the screen is active, it waits for the daemon instead.
+pub async fn top(args: &StatusArgs) -> Result<(), CommandError> {
+    Ok(Top::new(args.admin.address()?, args.format).run().await?)
+}
+
+/// Sets the daemon's log filter if one is given, and prints the filter in effect.
+///
+/// # Errors
+/// The filter is invalid, or the daemon does not respond.
+pub async fn log_level(args: &LogLevelArgs, out: &mut (impl Write + Send)) -> Result<(), CommandError> {
+    let mut client = AdminClient::connect(args.admin.address()?).await?;
+    writeln!(out, "{}", client.log_filter(args.filter.as_deref()).await?)?;
+    Ok(out.flush()?)
+}
+
+/// Explains every transaction that matches.
+///
+/// # Errors
+/// None matches, or the daemon does not respond.
+pub async fn explain(args: &ExplainArgs, out: &mut (impl Write + Send)) -> Result<(), CommandError> {
+    let explanations = AdminClient::connect(args.admin.address()?).await?.explain(&args.transaction).await?;
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = u64::try_from(now.as_micros()).unwrap_or_default();
+    for (i, explanation) in explanations.iter().enumerate() {
+        match args.format {
+            Format::Text => write!(out, "{}{}", if i > 0 { "\n" } else { "" }, explanation.format_at(now))?,
+            Format::Json => writeln!(out, "{}", serde_json::to_string(explanation)?)?,
+        }
+    }
+    Ok(out.flush()?)
+}
+
+/// Skips a transaction that the replica rejects, and prints the transactions that depend on it.
+///
+/// # Errors
+/// The replica is not rejecting that transaction, or the daemon does not respond.
+pub async fn skip(args: &SkipArgs, out: &mut (impl Write + Send)) -> Result<(), CommandError> {
+    let request = SkipRequest { transaction: args.transaction.clone().unwrap_or_default(), table: args.table.clone() };
+    let skipped = AdminClient::connect(args.admin.address()?).await?.skip(request).await?;
+    if !skipped.accepted.is_empty() {
+        skipped.accepted.iter().try_for_each(|name| writeln!(out, "accepted as it is: {name}"))?;
+        return Ok(out.flush()?);
+    }
+    for (index, entry) in skipped.transaction.iter().chain(&skipped.dependents).enumerate() {
+        let what = if index == 0 { "skipped" } else { "depends on it" };
+        writeln!(out, "{what}: {} ({})", entry.transaction, entry.source_id)?;
+    }
+    for part in &skipped.left_out {
+        writeln!(out, "left out at {part}")?;
+    }
+    writeln!(out, "the replica lacks the skipped writes; untorn recopy --table NAME or --server NAME brings them")?;
+    Ok(out.flush()?)
+}
+
+/// Immediately retries whatever the replica rejected, and the streams that stopped.
+///
+/// # Errors
+/// The daemon does not respond.
+pub async fn retry(args: &AdminArgs, out: &mut (impl Write + Send)) -> Result<(), CommandError> {
+    let retried = AdminClient::connect(args.address()?).await?.retry().await?;
+    if retried.tablets.is_empty() && retried.streams.is_empty() {
+        writeln!(out, "nothing is refused, and no stream or copy of this process waits to be tried again")?;
+    }
+    for name in retried.tablets.iter().chain(&retried.streams) {
+        writeln!(out, "tries again: {name}")?;
+    }
+    Ok(out.flush()?)
+}
+
+/// Garbage-collects old row versions, and prints what was removed and what remains.
+///
+/// # Errors
+/// The daemon or a tablet does not respond.
+pub async fn trim(args: &StatusArgs, out: &mut (impl Write + Send)) -> Result<(), CommandError> {
+    // Connect with the admin client first, because only its error says what to do when no daemon is running.
+    AdminClient::connect(args.admin.address()?).await?;
+    let client = LocalClient::new(args.admin.address()?).map_err(CommandError::of)?;
+    let trimmed = client.trim().await.map_err(CommandError::of)?;
+    if args.format == Format::Json {
+        writeln!(out, "{}", serde_json::json!(trimmed))?;
+    } else {
+        let Trimmed { versions, bytes, recent, pinned, pinned_by } = trimmed;
+        writeln!(out, "collected {versions} versions, {bytes} bytes")?;
+        writeln!(
+            out,
+            "{recent} old versions stay by local.max_versions, until twice local.max_transaction_duration has passed"
+        )?;
+        writeln!(out, "{pinned} more are pinned")?;
+        pinned_by.iter().try_for_each(|who| writeln!(out, "  by {who}"))?;
+    }
+    Ok(out.flush()?)
+}
+
+/// Requests new copies, and prints which tables are affected.
+///
+/// # Errors
+/// Nothing has that name, or the daemon does not respond.
+pub async fn recopy(args: &RecopyArgs, out: &mut (impl Write + Send)) -> Result<(), CommandError> {
+    let mut client = AdminClient::connect(args.admin.address()?).await?;
+    for (tablet, table) in client.recopy(args.tablet.as_deref(), args.table.as_deref()).await? {
+        match args.format {
+            Format::Text => writeln!(out, "{table} of {tablet} is copied again; untorn status shows how far it is")?,
+            Format::Json => writeln!(out, "{}", serde_json::json!({ "tablet": tablet, "table": table }))?,
+        }
+    }
+    Ok(out.flush()?)
+}
+
+/// Prints all rows of a table. The output is complete only if this succeeds.
+///
+/// # Errors
+/// The daemon is not ready, does not respond, or stops responding before the last row.
+pub async fn scan(args: &ScanArgs, out: &mut (impl Write + Send)) -> Result<(), CommandError> {
+    let mut client = AdminClient::connect(args.admin.address()?).await?;
+    if !args.after.is_empty() {
+        if matches!(args.at, ScanAt::Time(_)) {
+            return Err(CommandError::of(
+                "--at TIME may lie before the commit that --after waits for; leave one of them out",
+            ));
+        }
+        client.wait_for(&args.after, args.timeout).await?;
+    }
+    let at = match args.at {
+        ScanAt::Time(_) => args.at.or_safe(client.status().await?.safe_time),
+        at => at,
+    };
+    let mut rows = client.scan(&args.table, at).await?;
+    let json = JsonRows::new(&rows.columns, args.with_time);
+    while let Some(page) = rows.next().await? {
+        match args.format {
+            RowFormat::Json => {
+                let mut text = String::new();
+                for row in &page {
+                    json.row(row, &mut text).map_err(CommandError::of)?;
+                }
+                out.write_all(text.as_bytes())?;
+            }
+            RowFormat::Csv => {
+                let mut bytes = Vec::new();
+                for row in &page {
+                    csv_row(row, args.with_time, &mut bytes);
+                }
+                out.write_all(&bytes)?;
+            }
+        }
+    }
+    Ok(out.flush()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::admin::status::{StreamCondition, tests::sample};
+    use std::cell::Cell;
+
+    /// Waits for a daemon whose second stream is stopped until poll number `fixed_at`.
+    async fn wait_for_daemon(timeout: Option<Duration>, fixed_at: usize) -> Result<Status, CommandError> {
+        let polls = Cell::new(0);
+        let fetch_status = async || {
+            polls.set(polls.get() + 1);
+            let mut status = Status { ready: true, ..sample() };
+            if polls.get() >= fixed_at {
+                status.streams[1].state = StreamCondition::Running;
+            }
+            Ok(status)
+        };
+        until_running(fetch_status, timeout).await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waits_for_a_stopped_stream_until_it_is_fixed_or_times_out() {
+        assert_eq!(wait_for_daemon(None, 3).await.unwrap().streams[1].state, StreamCondition::Running);
+        let failure = wait_for_daemon(Some(Duration::from_secs(30)), usize::MAX).await.unwrap_err();
+        assert_eq!(failure.exit_code(), 1);
+        assert_eq!(failure.to_string(), "gave up after 30s: replication stopped: 1 of 2 streams stopped");
+    }
+}

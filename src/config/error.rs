@@ -1,0 +1,84 @@
+//! Configuration errors. Each names its key and a remedy, and all are reported together.
+
+use serde::Serialize;
+use std::fmt;
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct ConfigError {
+    /// The dotted key, such as `source.tablets[1].url`.
+    pub key: String,
+    /// What is wrong.
+    pub what: String,
+    /// How to fix it.
+    pub mend: String,
+    /// The SQL that fixes it on a server, one statement per line. Empty if there is none.
+    pub sql: String,
+}
+
+impl fmt::Display for ConfigError {
+    /// Writes one line, followed by the SQL on separate lines so that it can be copied and run.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}; {}", self.key, self.what, self.mend)?;
+        if self.sql.is_empty() { Ok(()) } else { write!(f, "\n{}", self.sql) }
+    }
+}
+
+/// All errors of one configuration, in the order in which they were found.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, thiserror::Error)]
+#[serde(transparent)]
+pub struct ConfigErrors(Vec<ConfigError>);
+
+impl ConfigErrors {
+    /// Creates a list with a single error.
+    #[must_use]
+    pub fn one(key: &str, message: impl Into<String>, remedy: impl Into<String>) -> Self {
+        let mut errors = Self::default();
+        errors.push(key, message, remedy);
+        errors
+    }
+
+    pub fn push(&mut self, key: &str, message: impl Into<String>, remedy: impl Into<String>) {
+        self.add(ConfigError { key: key.to_owned(), what: message.into(), mend: remedy.into(), sql: String::new() });
+    }
+
+    pub fn add(&mut self, error: ConfigError) {
+        self.0.push(error);
+    }
+
+    /// Appends another list to this one.
+    pub fn extend(&mut self, others: Self) {
+        self.0.extend(others.0);
+    }
+
+    /// Whether this key already has an error. Used to avoid also reporting an invalid key as missing.
+    #[must_use]
+    pub fn has(&self, key: &str) -> bool {
+        self.0.iter().any(|error| error.key == key)
+    }
+
+    #[must_use]
+    pub fn list(&self) -> &[ConfigError] {
+        &self.0
+    }
+
+    /// Returns `value` if there are no errors.
+    ///
+    /// # Errors
+    /// Returns this list if it is not empty.
+    pub fn or<T>(self, value: T) -> Result<T, Self> {
+        if self.0.is_empty() { Ok(value) } else { Err(self) }
+    }
+}
+
+impl fmt::Display for ConfigErrors {
+    /// Writes one line per error.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (i, error) in self.0.iter().enumerate() {
+            if i > 0 {
+                writeln!(f)?;
+            }
+            write!(f, "{error}")?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,92 @@
+//! Origin checks and authentication of HTTP requests.
+
+use super::json;
+use crate::access::Peer;
+use crate::config::value::is_loopback;
+use crate::console::Console;
+use crate::console::error::{Result, SqlError};
+use crate::console::session::Login;
+use axum::http::uri::Authority;
+use axum::http::{HeaderMap, HeaderName, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use std::convert::Infallible;
+use std::sync::Arc;
+use tokio::sync::mpsc;
+
+/// The per-connection state that request handlers receive.
+#[derive(Clone)]
+pub struct Caller {
+    pub console: Arc<Console>,
+    pub peer: Peer,
+    /// Whether the connection was accepted on a loopback address.
+    pub is_loopback: bool,
+    pub _alive: mpsc::Sender<Infallible>,
+}
+
+/// A user's name and password.
+pub type Credentials = (String, String);
+
+fn header_text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
+    headers.get(name).map(|value| value.to_str().unwrap_or_default())
+}
+
+impl Caller {
+    /// Rejects cross-site requests. A page on another site can make a browser post or open a WebSocket here, using the browser's client certificate. The page cannot hide its origin, but it can point its own host name at this machine (DNS rebinding).
+    pub fn reject_cross_site(&self, headers: &HeaderMap) -> Result {
+        let host = header_text(headers, header::HOST);
+        let is_same_origin = |origin: &str| {
+            origin.split_once("://").zip(host).is_some_and(|((_, from), host)| from.eq_ignore_ascii_case(host))
+        };
+        if !header_text(headers, header::ORIGIN).is_none_or(is_same_origin) {
+            return Err(SqlError::new("42501", "pages of other origins may not use the console"));
+        }
+        let is_localhost =
+            |host: &str| host.parse::<Authority>().is_ok_and(|host| is_loopback(host.host().trim_matches(['[', ']'])));
+        if self.console.authenticator.is_open() && self.is_loopback && !host.is_none_or(is_localhost) {
+            return Err(SqlError::new(
+                "42501",
+                "a console without passwords or certificates answers only as localhost",
+            )
+            .with_hint("Call it as localhost or 127.0.0.1, or set console.users_file."));
+        }
+        Ok(())
+    }
+
+    pub async fn log_in(&self, credentials: Option<Credentials>) -> Result<Login> {
+        let authenticator = &self.console.authenticator;
+        let (peer, user) = match (authenticator.requires_password(&self.peer)?, credentials) {
+            (true, Some((user, password))) => (authenticator.check_password(&self.peer, &user, password).await?, user),
+            (true, None) => return Err(SqlError::new("28P01", "the console needs a user and a password")),
+            (false, credentials) => {
+                let certificate_name = self.peer.names.as_deref().and_then(<[String]>::first).cloned();
+                (self.peer.clone(), certificate_name.or(credentials.map(|(user, _)| user)).unwrap_or_else(|| "untorn".into()))
+            }
+        };
+        Ok(Login { peer, user, database: "untorn".into() })
+    }
+}
+
+/// Returns the credentials of HTTP Basic authentication.
+pub fn credentials(headers: &HeaderMap) -> Option<Credentials> {
+    let (_, encoded) = header_text(headers, header::AUTHORIZATION)?
+        .split_once(' ')
+        .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("basic"))?;
+    let decoded = String::from_utf8(STANDARD.decode(encoded.trim()).ok()?).ok()?;
+    decoded.split_once(':').map(|(user, password)| (user.into(), password.into()))
+}
+
+/// Builds the response to a request that was rejected before any statement ran.
+pub fn error_response(error: &SqlError) -> Response {
+    let status = match error.code {
+        "28P01" => StatusCode::UNAUTHORIZED,
+        "28000" | "42501" => StatusCode::FORBIDDEN,
+        "53300" => StatusCode::SERVICE_UNAVAILABLE,
+        "54000" => StatusCode::PAYLOAD_TOO_LARGE,
+        _ => StatusCode::BAD_REQUEST,
+    };
+    let challenge =
+        (status == StatusCode::UNAUTHORIZED).then_some([(header::WWW_AUTHENTICATE, "Basic realm=\"untorn\"")]);
+    (status, challenge, axum::Json(serde_json::json!({ "error": json::error(error) }))).into_response()
+}

@@ -1,0 +1,200 @@
+//! Delivery of decisions: every replica tablet is sent the decisions that concern it, in log order, until it has durably applied them.
+//!
+//! The state stores the outstanding work, one small [`WorkItem`] per decision, until every affected tablet has done it. Each tablet has a window of decisions in flight. A tablet that accepts none is held back, and catches up from the state when it accepts them again. So a stalled tablet costs only its window, however far the others advance (rule "bounded").
+
+use super::pending_log::PendingLog;
+use super::{Coordinator, Output};
+use crate::coordinator::log::Item;
+use crate::coordinator::state::{Applied, Decided, WorkItem, State, Work};
+use crate::planted::{Bug, planted};
+use crate::problem::Problem;
+use crate::record::{HybridTime, LogPosition, ReplicaTabletId, SourceTabletId, TransactionId};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// Tracks the decisions delivered to the replica tablets, and their results.
+#[derive(Clone, Debug, Hash, PartialEq)]
+pub(super) struct Delivery {
+    /// Every decision up to and including this position was delivered to every affected tablet that is not held back.
+    through: LogPosition,
+    tablets: BTreeMap<ReplicaTabletId, DeliveryWindow>,
+    /// The maximum number of decisions in flight to one tablet.
+    window_size: usize,
+}
+
+/// The decisions in flight to one replica tablet.
+#[derive(Clone, Debug, Hash, PartialEq, Default)]
+struct DeliveryWindow {
+    /// The positions of the decisions that were delivered but not yet durably applied.
+    outstanding: VecDeque<LogPosition>,
+    /// Set while the tablet is held back: it has been sent only the decisions up to and including this position.
+    held_back_at: Option<LogPosition>,
+    /// The applied position that the tablet last reported, which may not be in the log yet.
+    applied: LogPosition,
+    refusal: Option<Refusal>,
+}
+
+/// A tablet's rejection of a decision.
+#[derive(Clone, Debug, Hash, PartialEq)]
+struct Refusal {
+    /// The entry that the tablet does not apply.
+    position: LogPosition,
+    /// The streams whose branches that entry's decisions would apply at the tablet.
+    streams: BTreeSet<SourceTabletId>,
+    cause: Problem,
+}
+
+impl DeliveryWindow {
+    /// Delivers a work item to the tablet if it is affected. Skips work that the tablet has already reported as durable, as it may to a new leader: it would not report it again, and the window slot would never be freed.
+    fn deliver(
+        &mut self,
+        state: &State,
+        tablet: ReplicaTabletId,
+        (position, item): &(LogPosition, WorkItem),
+        outputs: &mut VecDeque<Output>,
+    ) {
+        if self.applied < *position
+            && let Some(work) = state.work_for(*position, item, tablet)
+        {
+            self.outstanding.push_back(*position);
+            outputs.push_back(Output::Apply { tablet, decided: Decided { position: *position, work } });
+        }
+    }
+}
+
+impl Delivery {
+    pub(super) fn new(window_size: usize) -> Self {
+        Self { through: LogPosition(0), tablets: BTreeMap::new(), window_size }
+    }
+
+    /// Returns the entry at which a replica tablet is stuck, and why.
+    pub(super) fn refusal(&self, tablet: ReplicaTabletId) -> Option<(LogPosition, &Problem)> {
+        let refusal = self.tablets.get(&tablet)?.refusal.as_ref()?;
+        Some((refusal.position, &refusal.cause))
+    }
+
+    /// Returns the first replica tablet that is held back because it accepts no decisions.
+    pub(super) fn held_back(&self) -> Option<ReplicaTabletId> {
+        self.tablets.iter().find(|(_, window)| window.held_back_at.is_some()).map(|(tablet, _)| *tablet)
+    }
+
+    /// Records the tablets' progress in the log.
+    pub(super) fn add_applied(&self, log: &mut PendingLog, now: HybridTime) {
+        for (&tablet, &DeliveryWindow { applied: through, .. }) in &self.tablets {
+            if log.state().work.applied(tablet).is_some_and(|known| known < through) {
+                log.add(now, Item::Applied { tablet, through });
+            }
+        }
+    }
+
+    /// Delivers the next durable decisions.
+    pub(super) fn deliver_next(&mut self, log: &PendingLog, outputs: &mut VecDeque<Output>) {
+        let (state, upto) = (log.state(), deliverable_through(log));
+        if planted(Bug::RestartAppliesNothing) && self.through == LogPosition(0) {
+            self.through = log.durable();
+        }
+        self.catch_up(state, outputs);
+        while outputs.is_empty() {
+            let next = state.work.after(self.through).next().map(|(position, _)| *position);
+            self.through = next.filter(|next| *next <= upto).unwrap_or(upto);
+            if next.is_none_or(|next| next > upto) {
+                break;
+            }
+            self.deliver_entry(state, outputs);
+        }
+    }
+
+    /// Delivers one entry's decisions to the affected tablets.
+    fn deliver_entry(&mut self, state: &State, outputs: &mut VecDeque<Output>) {
+        for work in state.work.at(self.through) {
+            for tablet in state.affected_tablets(&work.1) {
+                let window = self.tablets.entry(tablet).or_default();
+                if window.held_back_at.is_none() {
+                    window.deliver(state, tablet, work, outputs);
+                }
+            }
+        }
+        for window in self.tablets.values_mut() {
+            if window.held_back_at.is_none() && window.outstanding.len() >= self.window_size {
+                window.held_back_at = Some(self.through);
+            }
+        }
+    }
+
+    /// Delivers missed decisions to tablets that were held back and have since drained half of their window.
+    fn catch_up(&mut self, state: &State, outputs: &mut VecDeque<Output>) {
+        for (&tablet, window) in &mut self.tablets {
+            let Some(mut reached) = window.held_back_at.filter(|_| window.outstanding.len() <= self.window_size / 2) else { continue };
+            for work in state.work.after(reached) {
+                let is_full = window.outstanding.len() >= self.window_size && work.0 > reached;
+                if is_full || work.0 > self.through {
+                    break;
+                }
+                reached = work.0;
+                window.deliver(state, tablet, work, outputs);
+            }
+            window.held_back_at = (window.outstanding.len() >= self.window_size).then_some(reached);
+        }
+    }
+}
+
+/// Returns the position up to which decisions may be delivered: the durable position.
+fn deliverable_through(log: &PendingLog) -> LogPosition {
+    if planted(Bug::AppliedBeforeDurable) { log.state().position } else { log.durable() }
+}
+
+impl Coordinator {
+    /// Records a replica tablet's progress. An earlier rejection is cleared once the tablet has accepted that entry.
+    pub fn handle_applied(&mut self, tablet: ReplicaTabletId, applied: Applied) {
+        let window = self.delivery.tablets.entry(tablet).or_default();
+        window.applied = applied.applied.max(window.applied);
+        let done = window.outstanding.partition_point(|position| *position <= applied.applied);
+        window.outstanding.drain(..done);
+        window.refusal.take_if(|refusal| refusal.position <= applied.received);
+    }
+
+    /// Records that a replica tablet rejects this entry's decisions, or only that of `transaction`, for a reason that a retry will not fix. The streams that carried them stop ([`Coordinator::must_stop`]) until the tablet has applied the entry.
+    pub fn handle_refused(
+        &mut self,
+        tablet: ReplicaTabletId,
+        position: LogPosition,
+        transaction: Option<TransactionId>,
+        cause: Problem,
+    ) {
+        let state = self.log.state();
+        let mut streams = BTreeSet::new();
+        for (_, item) in state.work.at(position) {
+            if transaction.is_none_or(|refused| item.transaction() == Some(refused)) {
+                streams.extend(state.work_for(position, item, tablet).iter().flat_map(Work::streams));
+            }
+        }
+        self.delivery.tablets.entry(tablet).or_default().refusal = Some(Refusal { position, streams, cause });
+    }
+
+    /// Returns why a stream must stop: a replica tablet rejects what it carried, or its server was rewound.
+    #[must_use]
+    pub fn must_stop(&self, stream: SourceTabletId) -> Option<Problem> {
+        self.rewound(stream).or_else(|| self.refusal_of(stream).cloned())
+    }
+
+    pub(super) fn refusal_of(&self, stream: SourceTabletId) -> Option<&Problem> {
+        let mut refusals = self.delivery.tablets.values().filter_map(|window| window.refusal.as_ref());
+        refusals.find(|refusal| refusal.streams.contains(&stream)).map(|refusal| &refusal.cause)
+    }
+
+    /// Returns the position up to which all of the tablet's decisions have been yielded.
+    #[must_use]
+    pub fn delivered_through(&self, tablet: ReplicaTabletId) -> LogPosition {
+        let window = self.delivery.tablets.get(&tablet);
+        window.and_then(|window| window.held_back_at).unwrap_or_else(|| deliverable_through(&self.log))
+    }
+
+    /// Returns the first replica tablet that was sent an entry's decisions although its window was already full, and the number of decisions in flight to it.
+    pub(crate) fn overfull(&self) -> Option<(ReplicaTabletId, usize)> {
+        let in_flight = self.delivery.tablets.iter().map(|(tablet, window)| (*tablet, &window.outstanding));
+        let mut overfull = in_flight.filter(|(_, outstanding)| {
+            let newest = outstanding.back().copied().unwrap_or_default();
+            outstanding.partition_point(|position| *position < newest) >= self.delivery.window_size.max(1)
+        });
+        overfull.next().map(|(tablet, outstanding)| (tablet, outstanding.len()))
+    }
+}

@@ -1,0 +1,42 @@
+//! Transactions that are evicted while a backup cut is being taken. They are retained because they may still straddle the cut.
+
+use super::marked::Marked;
+use super::transaction::Transaction;
+use crate::limits::CUT_TRANSACTIONS_MAX;
+
+/// The retained transactions; `None` while no cut is being taken, or once there were too many.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct EvictedTransactions(Option<RetainedForCut>);
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct RetainedForCut {
+    pub(crate) two_phase: Vec<Transaction>,
+    pub(crate) marked: Vec<Marked>,
+}
+
+impl EvictedTransactions {
+    pub(crate) fn set_retaining(&mut self, keep: bool) {
+        self.0 = keep.then(RetainedForCut::default);
+    }
+
+    pub(super) fn push(&mut self, transaction: &Transaction) {
+        if let Some(retained) = self.within_limit().filter(|_| transaction.branches.len() > 1) {
+            retained.two_phase.push(transaction.clone());
+        }
+    }
+
+    pub(super) fn push_marked(&mut self, marked: Marked) {
+        if let Some(retained) = self.within_limit() {
+            retained.marked.push(marked);
+        }
+    }
+
+    fn within_limit(&mut self) -> Option<&mut RetainedForCut> {
+        self.0.take_if(|retained| retained.two_phase.len() + retained.marked.len() >= CUT_TRANSACTIONS_MAX);
+        self.0.as_mut()
+    }
+
+    pub(crate) fn retained(&self) -> Option<&RetainedForCut> {
+        self.0.as_ref()
+    }
+}

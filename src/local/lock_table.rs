@@ -1,0 +1,364 @@
+//! The lock table: the open transactions of one owner of the transaction log, and the commits that they may conflict with.
+
+use super::row_locks::{RowLock, RowLocks, KeyHash};
+use super::ids::{ClockReading, IncreasingClock, micros};
+use super::{LocalError, Reason, Writes};
+use crate::coordinator::{LocalSettings, ReadPoint, State};
+use crate::limits::{LOCAL_HORIZON_EVERY, LOCAL_IDS_AHEAD, LOCAL_OPEN_MAX, LOCAL_WRITE_OVERHEAD_BYTES};
+use crate::planted::{Bug, planted};
+use crate::record::{Epoch, HybridTime, LocalHorizon, LocalTransactionId, LogPosition, TableId};
+use byteview::ByteView;
+use rustc_hash::FxHashMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+/// How many released row locks are examined per tick (about two milliseconds of work), and per newly requested lock.
+const PRUNE_LIMITS: (usize, usize) = (16_384, 2);
+/// The memory overhead of a commit, in addition to its writes.
+const COMMIT_BYTES: usize = 1 << 10;
+
+/// Identifies a transaction within the lock table. A read-only transaction needs no other ID, and so never touches the transaction log.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+pub struct Ticket(u64);
+
+#[derive(Debug)]
+struct OpenTransaction {
+    id: Option<LocalTransactionId>,
+    snapshot: HybridTime,
+    deadline: Duration,
+    keys: Vec<KeyHash>,
+}
+
+#[derive(Debug)]
+struct Commit {
+    id: Option<LocalTransactionId>,
+    at: ReadPoint,
+    keys: Vec<KeyHash>,
+    /// The rows of a small commit, so that readers of a hot key need not query a tablet.
+    writes: Writes,
+}
+
+impl Commit {
+    fn bytes(&self) -> usize {
+        COMMIT_BYTES + self.writes.bytes().max(self.keys.len() * LOCAL_WRITE_OVERHEAD_BYTES)
+    }
+}
+
+/// Another transaction wrote a key first.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct WriteConflict {
+    /// The index of the key among the requested ones.
+    pub index: usize,
+    pub winner: Option<LocalTransactionId>,
+    pub has_committed: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct LockResult {
+    /// The keys that could not be locked. The transaction has locked all the others.
+    pub conflicts: Vec<WriteConflict>,
+    /// Commits after the snapshot were evicted up to this position, so the tablets must be checked for whether those wrote the keys.
+    pub unchecked: Option<LogPosition>,
+}
+
+/// Where to find the value of a key in a snapshot.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Lookup {
+    Known(Option<ByteView>),
+    /// At the key's tablet, once that has received the log up to this position.
+    Stored(LogPosition),
+}
+
+#[derive(Debug)]
+pub struct LockTable {
+    settings: LocalSettings,
+    node: Epoch,
+    clock: IncreasingClock,
+    /// Ordered by ticket, and therefore also by deadline.
+    open: BTreeMap<Ticket, OpenTransaction>,
+    last_ticket: Ticket,
+    locks: RowLocks,
+    commits: FxHashMap<Ticket, Commit>,
+    /// The tickets of `commits` in log order. `commit_bytes` is their total size.
+    commit_order: VecDeque<Ticket>,
+    commit_bytes: usize,
+    /// The last commit that was evicted from `commits`.
+    evicted: ReadPoint,
+    /// The last decided commit. `visible` is the last durable one.
+    decided: ReadPoint,
+    visible: ReadPoint,
+    /// The position of each table's last write, if that is after `evicted`.
+    written: FxHashMap<TableId, LogPosition>,
+    /// The last horizon that was given to the log, and when; the time is `None` before this owner's first.
+    horizon: (LocalHorizon, Option<Duration>),
+    /// The ID bound of the last durable horizon.
+    ids_below: HybridTime,
+    last_id: LocalTransactionId,
+}
+
+impl LockTable {
+    /// Creates the lock table of an owner that has just replayed the log to this state.
+    #[must_use]
+    pub fn new(settings: LocalSettings, state: &State, now: ClockReading) -> Self {
+        let (last, horizon) = (state.local.last(), state.local.horizon);
+        let above = if planted(Bug::IdsFollowClock) { HybridTime::MIN } else { horizon.ids_below.max(state.time) };
+        Self {
+            settings,
+            node: state.epoch,
+            clock: IncreasingClock::starting_after(above, now),
+            open: BTreeMap::new(),
+            last_ticket: Ticket::default(),
+            locks: RowLocks::default(),
+            commits: FxHashMap::default(),
+            commit_order: VecDeque::new(),
+            commit_bytes: 0,
+            evicted: last,
+            decided: last,
+            visible: last,
+            written: FxHashMap::default(),
+            horizon: (horizon, None),
+            ids_below: HybridTime::MIN,
+            last_id: LocalTransactionId::default(),
+        }
+    }
+
+    /// Begins a transaction with a snapshot of the present or of a past time. Every later commit is after `safe`.
+    ///
+    /// # Errors
+    /// Too many transactions are open, or the time is in the future.
+    pub fn begin(
+        &mut self,
+        now: ClockReading,
+        at: Option<HybridTime>,
+        safe: HybridTime,
+    ) -> Result<(Ticket, ReadPoint), LocalError> {
+        if self.open.len() >= LOCAL_OPEN_MAX {
+            return Err(
+                Reason::Exhausted.error(format!("{LOCAL_OPEN_MAX} transactions are open; end some, or try again"))
+            );
+        }
+        let snapshot = match at {
+            None => self.visible,
+            Some(time) if time > self.clock.read(now).max(safe).max(self.decided.time) => {
+                return Err(Reason::TimeNotKept.error(format!("the time {time} has not come yet")));
+            }
+            Some(time) => ReadPoint { position: self.decided.position, time },
+        };
+        self.last_ticket.0 += 1;
+        let deadline = now.monotonic.saturating_add(self.settings.max_transaction_duration);
+        self.open.insert(self.last_ticket, OpenTransaction { id: None, snapshot: snapshot.time, deadline, keys: Vec::new() });
+        Ok((self.last_ticket, snapshot))
+    }
+
+    /// # Errors
+    /// The transaction has exceeded its maximum duration.
+    pub fn check_open(&mut self, ticket: Ticket, now: ClockReading) -> Result<(), LocalError> {
+        self.expire(now);
+        if self.open.contains_key(&ticket) {
+            return Ok(());
+        }
+        Err(Reason::Expired.error(format!(
+            "the transaction was open for longer than {:?} (local.max_transaction_duration), and is aborted; begin another",
+            self.settings.max_transaction_duration
+        )))
+    }
+
+    fn expire(&mut self, now: ClockReading) {
+        let is_expired = |open: &OpenTransaction| open.deadline < now.monotonic && !planted(Bug::NeverExpires);
+        while let Some(first) = self.open.first_entry().filter(|first| is_expired(first.get())) {
+            self.locks.release(first.remove().keys);
+        }
+    }
+
+    /// Returns the transaction's ID, assigning one if necessary, and whether the log already allows it. The ID must not be revealed before then; see [`Self::horizon`].
+    ///
+    /// # Errors
+    /// The transaction has exceeded its maximum duration, or the clock is too far off.
+    pub fn assign_id(&mut self, ticket: Ticket, now: ClockReading) -> Result<(LocalTransactionId, bool), LocalError> {
+        self.check_open(ticket, now)?;
+        if let Some(open) = self.open.get_mut(&ticket) {
+            if open.id.is_none() {
+                self.clock.check(now, self.settings.max_clock_offset)?;
+                self.last_id = LocalTransactionId { time: self.clock.read(now), node: self.node };
+            }
+            let id = *open.id.get_or_insert(self.last_id);
+            return Ok((id, id.time < self.ids_below));
+        }
+        Err(Reason::Aborted.error("the transaction has ended"))
+    }
+
+    /// Locks keys for a transaction that already has an ID.
+    ///
+    /// # Errors
+    /// The transaction has exceeded its maximum duration.
+    pub fn lock_rows(&mut self, ticket: Ticket, now: ClockReading, keys: &[KeyHash]) -> Result<LockResult, LocalError> {
+        self.check_open(ticket, now)?;
+        self.prune(keys.len() * PRUNE_LIMITS.1);
+        let snapshot = self.open.get(&ticket).map_or(HybridTime::MIN, |open| open.snapshot);
+        let (mut conflicts, mut new) = (Vec::new(), Vec::with_capacity(keys.len()));
+        for (index, &key) in keys.iter().enumerate() {
+            let lock = self.locks.get(key);
+            if lock.last == ticket {
+                continue;
+            }
+            let before = self.last_commit(lock);
+            let is_invisible = |commit: &&Commit| {
+                commit.at.time > snapshot && !planted(Bug::UpdateIsLost)
+                    || commit.at.time == snapshot && planted(Bug::ShownWriteConflicts)
+            };
+            if let Some(holder) = self.open.get(&lock.last).filter(|_| !planted(Bug::SecondWriterGoesOn)) {
+                conflicts.push(WriteConflict { index, winner: holder.id, has_committed: false });
+            } else if let Some(commit) = self.commits.get(&before).filter(is_invisible) {
+                conflicts.push(WriteConflict { index, winner: commit.id, has_committed: true });
+            } else {
+                self.locks.set(key, RowLock { last: ticket, before });
+                new.push(key);
+            }
+        }
+        if let Some(open) = self.open.get_mut(&ticket) {
+            open.keys.append(&mut new);
+        }
+        let is_checked = self.evicted.time <= snapshot || planted(Bug::ForgottenWritesUnchecked);
+        Ok(LockResult { conflicts, unchecked: (!is_checked).then_some(self.evicted.position) })
+    }
+
+    fn last_commit(&self, lock: RowLock) -> Ticket {
+        if self.commits.contains_key(&lock.last) { lock.last } else { lock.before }
+    }
+
+    #[must_use]
+    pub fn look_up(&self, snapshot: ReadPoint, table: TableId, key: &[u8]) -> Lookup {
+        let commit = self.commits.get(&self.last_commit(self.locks.get(KeyHash::of(table, key))));
+        let Some(commit) = commit else { return Lookup::Stored(self.evicted.position.min(snapshot.position)) };
+        let is_visible = commit.at.time <= snapshot.time || planted(Bug::SnapshotMoves);
+        match commit.writes.get(table, key).filter(|_| is_visible && commit.at.time <= self.visible.time) {
+            Some(written) => Lookup::Known(written.visible_row().cloned()),
+            None => Lookup::Stored(commit.at.position.min(snapshot.position)),
+        }
+    }
+
+    /// Returns the log position that tablets must have received before a snapshot can scan a table.
+    #[must_use]
+    pub fn scan_position(&self, snapshot: ReadPoint, table: TableId) -> LogPosition {
+        self.written.get(&table).copied().unwrap_or(self.evicted.position).min(snapshot.position)
+    }
+
+    /// Ends a transaction without a commit. Returns whether it was open.
+    pub fn abort(&mut self, ticket: Ticket) -> bool {
+        self.open.remove(&ticket).map(|open| self.locks.release(open.keys)).is_some()
+    }
+
+    /// Returns the earliest time for a commit or a table drop that is decided now.
+    pub fn time(&mut self, now: ClockReading) -> HybridTime {
+        self.clock.read(now)
+    }
+
+    /// Records that the commit of an open transaction was submitted to the log.
+    pub fn committed(&mut self, ticket: Ticket, at: ReadPoint, tables: &[TableId], writes: Writes) {
+        let (id, keys) = self.open.remove(&ticket).map(|open| (open.id, open.keys)).unwrap_or_default();
+        let commit = Commit { id, at, keys, writes };
+        self.written.extend(tables.iter().map(|table| (*table, at.position)));
+        self.commit_bytes += commit.bytes();
+        self.commits.insert(ticket, commit);
+        self.commit_order.push_back(ticket);
+        self.decided = at;
+        // The oldest commit may have any size, since it was already in memory as a transaction.
+        self.evict_while(|lock_table, first| lock_table.commit_bytes - first.bytes() > lock_table.settings.recent_bytes);
+    }
+
+    /// Records that a table drop was submitted to the log.
+    pub fn dropped(&mut self, at: ReadPoint) {
+        self.decided = at;
+    }
+
+    /// Makes a durable commit or table drop visible to new snapshots.
+    pub fn make_visible(&mut self, at: ReadPoint) {
+        self.visible = at;
+    }
+
+    /// Expires transactions and evicts commits. All tablets have applied the log up to `applied`.
+    pub fn tick(&mut self, now: ClockReading, applied: LogPosition) {
+        self.expire(now);
+        let oldest = self.oldest_snapshot();
+        self.evict_while(|_, first| first.at.position <= applied && first.at.time <= oldest);
+        self.written.retain(|_, position| *position > self.evicted.position);
+        self.prune(PRUNE_LIMITS.0);
+    }
+
+    fn evict_while(&mut self, can_evict: impl Fn(&Self, &Commit) -> bool) {
+        while let Some(&ticket) = self.commit_order.front()
+            && self.commits.get(&ticket).is_none_or(|first| can_evict(self, first))
+        {
+            self.commit_order.pop_front();
+            if let Some(commit) = self.commits.remove(&ticket) {
+                (self.evicted, self.commit_bytes) = (commit.at, self.commit_bytes - commit.bytes());
+                self.locks.release(commit.keys);
+            }
+        }
+    }
+
+    fn prune(&mut self, limit: usize) {
+        self.locks.prune(limit, |ticket| self.open.contains_key(&ticket) || self.commits.contains_key(&ticket));
+    }
+
+    fn oldest_snapshot(&self) -> HybridTime {
+        self.open.values().map(|open| open.snapshot).fold(self.visible.time, Ord::min)
+    }
+
+    /// Whether a horizon should be appended: something has changed since the last one, or versions are waiting to age out.
+    #[must_use]
+    pub fn is_horizon_due(&self, now: ClockReading, state: &State) -> bool {
+        let (last, at) = self.horizon;
+        let Some(since) = at.map(|at| now.monotonic.saturating_sub(at)) else { return state.local.created > 0 };
+        let has_changed = || self.last_id >= last.ended_below || self.oldest_snapshot() != last.pinned;
+        since >= LOCAL_HORIZON_EVERY
+            && (has_changed() || state.local.is_aging() && since >= self.settings.max_transaction_duration / 4)
+    }
+
+    /// Returns the horizon to append now. It allows every ID assigned so far; see [`Self::allow`].
+    pub fn horizon(&mut self, now: ClockReading) -> LocalHorizon {
+        self.expire(now);
+        let next = LocalTransactionId { time: self.clock.read(now), node: self.node };
+        let twice = micros(self.settings.max_transaction_duration).saturating_mul(2);
+        let horizon = LocalHorizon {
+            ids_below: HybridTime::from_micros(next.time.micros() + micros(LOCAL_IDS_AHEAD)),
+            ended_below: self.open.values().filter_map(|open| open.id).fold(next, Ord::min),
+            pinned: self.oldest_snapshot(),
+            aged: HybridTime::from_micros(next.time.micros().saturating_sub(twice)),
+            max_versions: self.settings.max_versions,
+        };
+        self.horizon = (horizon, Some(now.monotonic));
+        horizon
+    }
+
+    /// Allows the IDs of a horizon that is now durable.
+    pub fn allow(&mut self, horizon: &LocalHorizon) {
+        self.ids_below = self.ids_below.max(horizon.ids_below);
+    }
+
+    /// Whether the transaction with this ID is open; `None` if this owner has not assigned an ID that high.
+    pub fn is_open(&mut self, id: LocalTransactionId, now: ClockReading) -> Option<bool> {
+        self.expire(now);
+        (id.node < self.node || id <= self.last_id).then(|| self.open.values().any(|open| open.id == Some(id)))
+    }
+
+    /// Returns the transaction with the oldest snapshot, unless that snapshot is current: its ID if it has one, and how long it has been open.
+    #[must_use]
+    pub fn oldest_reader(&self, now: ClockReading) -> Option<(Option<LocalTransactionId>, Duration)> {
+        let oldest =
+            self.open.values().filter(|open| open.snapshot < self.visible.time).min_by_key(|open| open.snapshot)?;
+        let left = oldest.deadline.saturating_sub(now.monotonic);
+        Some((oldest.id, self.settings.max_transaction_duration.saturating_sub(left)))
+    }
+
+    #[must_use]
+    pub fn open_transactions(&self) -> usize {
+        self.open.len()
+    }
+
+    /// Returns the number of keys and commits in memory.
+    #[must_use]
+    pub fn entry_count(&self) -> usize {
+        self.locks.len() + self.commits.len()
+    }
+}
